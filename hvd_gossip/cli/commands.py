@@ -107,6 +107,15 @@ def simulate(arguments: Any) -> None:
     print_run_folder(run.simulate(to_dataclass(TrainConfig, arguments)))
 
 
+def export(arguments: Any) -> None:
+    """Write the averaged model of a stored run."""
+    import_training()
+    from hvd_gossip.train import export as exporting
+
+    out = Path(arguments.out).expanduser() if arguments.out else None
+    exporting.export(Path(arguments.run).expanduser(), out, arguments.task, arguments.data.folder)
+
+
 def graph(arguments: Any) -> None:
     """Print a table or JSON of graphs, and plot them on request."""
     from hvd_gossip.cli import graph_tables
@@ -240,6 +249,7 @@ COMMANDS: dict[str, Callable[[Any], None]] = {
     "train": train,
     "launch": launch,
     "simulate": simulate,
+    "export": export,
     "graph": graph,
     "recommend": recommend,
     "dbench": dbench,
@@ -248,5 +258,5 @@ COMMANDS: dict[str, Callable[[Any], None]] = {
     "doctor": doctor,
 }
 """The subcommands by name; each takes the parsed arguments."""
-SINGLE_PROCESS_COMMANDS = ("launch", "simulate", "graph", "recommend", "dbench", "report")
+SINGLE_PROCESS_COMMANDS = ("launch", "simulate", "export", "graph", "recommend", "dbench", "report")
 """Subcommands that rank 0 runs alone where a launcher has started several processes."""

@@ -1,4 +1,4 @@
-"""The command line: hvd-gossip train | launch | simulate | graph | recommend | dbench | report | bench | doctor."""
+"""The command line: `hvd-gossip` and its subcommands."""
 
 from __future__ import annotations
 

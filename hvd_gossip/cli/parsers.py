@@ -147,6 +147,19 @@ def simulate_parser() -> Parser:
     return parser
 
 
+def export_parser() -> Parser:
+    """Return the parser of `export`."""
+    parser = Parser(
+        description="Write the averaged model of a stored run, finished or not, as a state_dict. This needs only one "
+        "process. It runs the task to recompute BatchNorm statistics and the score, as the end of a run does.",
+    )
+    parser.add_option("run", type=str, help="run folder")
+    parser.add_option("--out", type=str | None, default=None, help="file to write (default: in the run folder)")
+    parser.add_option("--task", type=str | None, default=None, help="the run's task file, if it has moved")
+    parser.add_option("--data.folder", type=str | None, default=None, help="the run's data folder, if it has moved")
+    return parser
+
+
 def graph_parser() -> Parser:
     """Return the parser of `graph`."""
     from hvd_gossip.graphs import RULES
@@ -406,6 +419,7 @@ SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "train": (train_parser, "train a model on all ranks of an MPI job"),
     "launch": (launch_parser, "start a job under Slurm, LSF, PBS or Flux, or without a scheduler"),
     "simulate": (simulate_parser, "train n replicas in one process, without MPI"),
+    "export": (export_parser, "write the averaged model of a stored run"),
     "graph": (graph_parser, "show the degree, spectral gap and cost of graphs"),
     "recommend": (recommend_parser, "rank methods for a machine by time to accuracy"),
     "dbench": (dbench_parser, "run an experiment with many training runs"),

@@ -110,6 +110,14 @@ def state_after_1(state: Values) -> Values:
     }
 
 
+def unchanged(values: Values) -> Values:
+    """Format 2 lacks the names of parameters, changed attributes, and a simulation's frozen parameters.
+
+    These cannot be derived from the file, so their readers treat them as optional.
+    """
+    return values
+
+
 class Migration(NamedTuple):
     """What makes the manifest of a checkpoint, and the state of each process, those of the next format."""
 
@@ -117,7 +125,7 @@ class Migration(NamedTuple):
     state: Callable[[Values], Values]
 
 
-MIGRATIONS = (Migration(manifest_after_1, state_after_1),)
+MIGRATIONS = (Migration(manifest_after_1, state_after_1), Migration(unchanged, unchanged))
 """From format 1 to format 2, and so on."""
 
 

@@ -125,5 +125,5 @@ def shard_lengths(config: TrainConfig, n: int) -> list[int]:
 @lru_cache(maxsize=16)
 def count_parameters(name: str, folder: str | None, model: str | None, **options: Any) -> int:
     """Return the number of parameters that are trained in a model of a task."""
-    built = model_of(TrainConfig(task=name, model=model), load_once(name, folder, **options), torch.device("cpu"))
+    built, _ = model_of(TrainConfig(task=name, model=model), load_once(name, folder, **options), torch.device("cpu"))
     return sum(parameter.numel() for parameter in built.parameters() if parameter.requires_grad)

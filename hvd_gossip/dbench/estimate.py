@@ -45,11 +45,13 @@ class Trial(NamedTuple):
         training: seconds for a sample.
         evaluation: seconds for a test sample.
         checkpoint: bytes.
+        model: bytes of the merged model.
     """
 
     training: float
     evaluation: float
     checkpoint: float
+    model: float
 
 
 def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simulated: bool) -> str:
@@ -74,7 +76,7 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             work = config.epochs * len(task.train) * trial.training + tested * trial.evaluation
             seconds.append(work / (1 if is_simulated else spec.n) + config.epochs * EPOCH_SECONDS + RUN_SECONDS)
             disk += min(config.keep_checkpoints, config.epochs) * spec.n * trial.checkpoint
-            disk += config.epochs * RECORD_BYTES
+            disk += config.epochs * RECORD_BYTES + (config.merge is not False) * trial.model
             # A run that goes on has a checkpoint in any case, and writes the next one beside it.
             passing = max(passing, (1 + (not config.keep_checkpoints)) * spec.n * trial.checkpoint)
     except ValueError as error:
@@ -118,11 +120,13 @@ def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
         backend.step()
         times.append(time.perf_counter())
     step = float(np.median(np.diff(times)[1:] if len(times) > 2 else np.diff(times)))
-    begin, batches = time.perf_counter(), -(-len(task.test) // evaluation.BATCH_SIZE)
-    evaluation.totals(backend.model, task, next(backend.model.parameters()).device, size=batches)
-    tested = (time.perf_counter() - begin) / min(len(task.test), evaluation.BATCH_SIZE)
+    task = backend.task
+    begin = time.perf_counter()
+    sums = evaluation.totals(backend.model, task, next(backend.model.parameters()).device, size=len(task.test))
+    tested = (time.perf_counter() - begin) / float(sums[2])
     torch.save(backend.state_dict(), file := io.BytesIO())
-    return Trial(step * backend.steps_per_epoch / len(task.train), tested, file.tell() / n)
+    model = sum(tensor.nbytes for tensor in (*backend.model.parameters(), *backend.model.buffers()))
+    return Trial(step * backend.steps_per_epoch / len(task.train), tested, file.tell() / n, model)
 
 
 def visible_differences(experiment: Experiment) -> str:

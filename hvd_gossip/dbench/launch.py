@@ -20,6 +20,7 @@ from pathlib import Path
 
 from hvd_gossip.train.backends import device
 from hvd_gossip.utils.signals import handling
+from hvd_gossip.utils.socket_folder import choose_socket_folder
 
 __all__ = ["LaunchedCommand", "Simulation", "exit_on_signals", "prepare_simulations", "simulation_arguments"]
 
@@ -98,6 +99,7 @@ def prepare_simulations() -> None:
     """Start the process whose forks run the simulations; it imports what they need in the background."""
     # The first optimizer and the bundled data import the last two, which would take seconds in each fork.
     CONTEXT.set_forkserver_preload(["hvd_gossip.__main__", "hvd_gossip.train.run", "torch._dynamo", "sklearn.datasets"])
+    choose_socket_folder()
     # An interrupt from the keyboard is for this process, which ends the others.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     forkserver.ensure_running()

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from hvd_gossip.utils.batches import LABEL_NAMES
+
 __all__ = [
     "ACCURACY",
+    "LABELS",
     "DataSummary",
     "LabeledSamples",
     "Metric",
@@ -23,10 +26,16 @@ __all__ = [
     "Task",
     "check_one_for_each",
     "correct",
+    "default_loss",
+    "labels_of",
     "large_recipe",
+    "logits_of",
     "numbered_classes",
     "skew_labels",
 ]
+
+LABELS = ("labels", *LABEL_NAMES)
+"""The entries in which a dict has its labels."""
 
 
 class SampleError(ValueError):
@@ -42,7 +51,7 @@ class Samples(Protocol):
         """Return the number of samples."""
         ...
 
-    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
+    def __getitems__(self, indices: list[int]) -> tuple[Any, Any]:
         """Return the inputs and targets of the samples at these indices, as one batch."""
         ...
 
@@ -99,9 +108,8 @@ class Recipe:
         evaluate: the default of `--evaluate`.
         checkpoint_gap: the default of `--checkpoint_gap`, in minutes.
         workers: the largest useful number of data loader workers. A rank starts as many as it has spare cores for.
-        seed_batches: whether each training batch has a seed of its own, for `Task.augment` and for what the dataset
-            draws from `torch`, `numpy.random` and `random`. `augment` then runs in the workers, and results do not
-            depend on their number. Otherwise, it runs in the training process, with one generator per replica.
+        seed_batches: whether `Task.augment` runs in the workers, with a seed for each batch. Otherwise, it runs in the
+            training process, with one generator per replica.
     """
 
     epochs: int = 10
@@ -140,7 +148,7 @@ class Metric:
     """
 
     name: str
-    per_sample: Callable[[Tensor, Tensor], Tensor]
+    per_sample: Callable[[Any, Any], Tensor]
     finish: Callable[[float], float] = float
     higher_is_better: bool = True
     unit: str = ""
@@ -156,7 +164,36 @@ class Metric:
         return f"{100 * value:.2f} %" if self.unit == "%" else f"{value:.4g}{self.unit and ' ' + self.unit}"
 
 
-def correct(outputs: Tensor, labels: Tensor) -> Tensor:
+def logits_of(outputs: Any) -> Any:
+    """Return the logits among a model's outputs, where transformers has them, or else the outputs themselves."""
+    return outputs.get("logits") if isinstance(outputs, Mapping) else getattr(outputs, "logits", outputs)
+
+
+def labels_of(targets: Any) -> Any:
+    """Return the labels in a dict, or None if it has none. Other targets are the labels."""
+    if isinstance(targets, Mapping):
+        return next((targets[name] for name in LABELS if name in targets), None)
+    return targets
+
+
+def default_loss(outputs: Any, targets: Any) -> Tensor:
+    """Return the loss that a model has computed from a dict, or else the cross entropy of its logits."""
+    if isinstance(targets, Mapping):
+        own = outputs.get("loss") if isinstance(outputs, Mapping) else getattr(outputs, "loss", outputs)
+        own = own[0] if isinstance(own, tuple) else own
+        if isinstance(own, Tensor) and own.dim() == 0:
+            return own
+    logits = logits_of(outputs)
+    labels = labels_of(targets)
+    if not isinstance(logits, Tensor) or not isinstance(labels, Tensor):
+        raise SampleError(
+            "the default loss needs logits and a tensor of labels, or a model that returns its own loss for a dict. "
+            "Add the entry 'labels' to a dict, or give the Task a loss(outputs, targets)."
+        )
+    return F.cross_entropy(logits, labels)
+
+
+def correct(outputs: Any, labels: Any) -> Tensor:
     """Return 1 for each sample whose largest output is that of its label, and 0 for the others.
 
     Args:
@@ -167,7 +204,7 @@ def correct(outputs: Tensor, labels: Tensor) -> Tensor:
         >>> correct(torch.tensor([[0.1, 0.9], [0.8, 0.2]]), torch.tensor([1, 1]))
         tensor([1., 0.])
     """
-    return (outputs.argmax(dim=1) == labels).float()
+    return (logits_of(outputs).argmax(dim=1) == labels_of(labels)).float()
 
 
 ACCURACY = Metric("accuracy", correct, unit="%")
@@ -197,12 +234,14 @@ class Task:
 
     Attributes:
         name: the name used in logs and tables.
-        train: the training set. In a task file, this can be any PyTorch dataset of (input, target) pairs.
+        train: the training set. In a task file, this can be any PyTorch dataset of (input, target) pairs, longer
+            tuples or dicts.
         test: the test set.
         models: model constructors by name. The first is the default. Each model is called with a batch of inputs.
         source: where the data and the recipe come from.
-        loss: a function that maps outputs and targets to the mean loss of the batch.
-        metric: the evaluation metric.
+        loss: a function that maps outputs and targets to the mean loss of the batch. If the batch is a dict, it takes
+            the place of the targets, and the default is the model's own loss.
+        metric: the evaluation metric. For dicts, the default is the loss unless the model is a classifier.
         target: the value of the metric that training should reach, or None.
         labels: int64 labels of shape [training samples], used to create non-IID shards. None for unlabeled data.
         augment: a function that takes a batch of training inputs and a generator and returns randomly augmented
@@ -212,11 +251,14 @@ class Task:
             are held out for validation together. None if the samples are independent.
         plain: the training set with evaluation-time preprocessing, if that differs from `train`.
         min_batch_size: a final batch smaller than this is merged into the previous batch. The trainer raises it to 2
-            if the model's BatchNorm cannot compute statistics from a single sample.
+            if the model cannot train on a single sample, as with BatchNorm.
         validation: the validation set, if the data includes one. `data.validation` then uses it instead of holding out
             training samples.
         digest: a checksum of the data, which lets reports detect runs trained on different data, or None.
         summary: the classes and the test set of data that was read from a folder, or None.
+        collate_fn: in a task file, a function that joins a list of samples to a batch, as in a `DataLoader`, or None.
+        test_batch_size: the batch size of evaluations (default: 128, or the recipe's batch size for dicts).
+        files: checksums of the code in a task file and in the modules beside it that it imports. `load` sets them.
     """
 
     name: str
@@ -224,11 +266,11 @@ class Task:
     test: Samples
     models: Mapping[str, Callable[[], nn.Module]]
     source: str
-    loss: Callable[[Tensor, Tensor], Tensor] = F.cross_entropy
+    loss: Callable[[Any, Any], Tensor] = F.cross_entropy
     metric: Metric = ACCURACY
     target: float | None = None
     labels: Tensor | None = None
-    augment: Callable[[Tensor, torch.Generator], Tensor] | None = None
+    augment: Callable[[Any, torch.Generator], Any] | None = None
     recipe: Recipe = Recipe()
     groups: Tensor | None = None
     plain: Samples | None = None
@@ -236,6 +278,9 @@ class Task:
     validation: Samples | None = None
     digest: str | None = None
     summary: DataSummary | None = None
+    collate_fn: Callable[[Any], Any] | None = None
+    test_batch_size: int | None = None
+    files: Mapping[str, str] | None = None
 
     @property
     def model(self) -> str:

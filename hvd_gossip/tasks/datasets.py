@@ -1,4 +1,7 @@
-"""Batches from any of torch's map-style datasets, whether it hands out single items or whole batches."""
+"""Batches from any of torch's map-style datasets, whether it hands out single items or whole batches.
+
+Every batch becomes a pair of inputs and targets. A dict is both, so its second part stays empty.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,31 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
-from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks.base import LABELS, SampleError
+from hvd_gossip.utils.batches import Arguments
+from hvd_gossip.utils.torch_internals import tree_flatten, tree_unflatten
 
-__all__ = ["Augment", "check_dataset", "fetch", "fetch_augmented"]
+__all__ = [
+    "Augment",
+    "Collate",
+    "augmented",
+    "check_dataset",
+    "fetch",
+    "fetch_augmented",
+    "is_dict_batch",
+    "targets_of",
+]
 
-Augment = Callable[[Tensor, torch.Generator], Tensor]
+Augment = Callable[[Any, torch.Generator], Any]
+Collate = Callable[[Any], Any]
+FORMS = "a pair (input, target), a longer tuple that ends with the target, or a dict"
+ADVICE = "Use one shape for all samples, or give the Task a collate_fn that pads them."
 
 
 def check_dataset(dataset: Any) -> None:
-    """Check that a dataset has samples that can be taken by their index, and try the first ones."""
+    """Check that a dataset has samples that can be taken by their index."""
     if isinstance(dataset, DataLoader):
         raise SampleError(
             "expected a dataset, but got a DataLoader. Pass its dataset; each replica draws its own batches."
@@ -32,58 +49,68 @@ def check_dataset(dataset: Any) -> None:
         )
     if not len(dataset):
         raise SampleError("the dataset is empty, but needs at least one sample")
-    # Two items could pass for the inputs and targets of a batch.
-    fetch(dataset, list(range(min(3, len(dataset)))))
 
 
-def fetch(dataset: Any, indices: list[int]) -> tuple[Tensor, Tensor]:
+def fetch(dataset: Any, indices: list[int], collate_fn: Collate | None = None) -> tuple[Any, Any]:
     """Return the inputs and targets of the samples at these indices.
 
     Raises:
-        ValueError: the samples are no pairs of numbers or arrays, or differ in shape.
+        ValueError: the samples have none of the usual forms, or differ in shape.
 
     Example:
         >>> fetch([(np.zeros(1), 4), (np.ones(1), 7)], [1])
         (tensor([[1.]]), tensor([7]))
+        >>> fetch([{"ids": [1, 2], "text": "a b"}], [0])
+        ({'ids': tensor([[1, 2]]), 'text': ['a b']}, ())
     """
     if getattr(dataset, "__getitems__", None):
         found = dataset.__getitems__(indices)
-    elif type(dataset) is TensorDataset:
+    elif type(dataset) is TensorDataset and collate_fn is None:
         found = dataset[torch.as_tensor(indices)]
     else:
-        return collate([dataset[index] for index in indices], indices)
+        items = [dataset[index] for index in indices]
+        return collate(items, indices) if collate_fn is None else split_batch(collate_fn(items))
+    if collate_fn is not None:
+        return split_batch(collate_fn(found))
     # Torch's own datasets, such as Subset, return a list of items.
-    if isinstance(found, list) and len(found) == len(indices) and (len(found) != 2 or all(map(is_item, found))):
+    if isinstance(found, list) and len(found) == len(indices) and all(map(is_item, found)):
         return collate(found, indices)
-    if not is_pair(found):
-        raise SampleError(f"a batch must be a pair (inputs, targets), but got {describe(found)}")
-    # Inputs of other types are for the task's augment or its model to understand.
-    inputs, targets = found
-    return (
-        as_tensor(inputs, "input") if isinstance(inputs, np.ndarray) else inputs,
-        as_tensor(targets, "target") if isinstance(targets, np.ndarray | list) else targets,
-    )
+    return split_batch(found)
 
 
 def fetch_augmented(
     samples: Any, indices: list[int], augment: Augment | None, generator: torch.Generator
-) -> tuple[Tensor, Tensor]:
+) -> tuple[Any, Any]:
     """Return a training batch. Samples with a method of this name can augment their inputs while they read them."""
     # A wrapper that forwards unknown attributes to its dataset must not be bypassed.
     if hasattr(type(samples), "fetch_augmented"):
         return samples.fetch_augmented(indices, augment, generator)
     inputs, targets = fetch(samples, indices)
-    return inputs if augment is None else augment(inputs, generator), targets
+    return augmented(inputs, augment, generator), targets
+
+
+def augmented(inputs: Any, augment: Augment | None, generator: torch.Generator) -> Any:
+    """Return the inputs of a batch after the task's augmentation, which gets several inputs as a tuple."""
+    if augment is None:
+        return inputs
+    if isinstance(inputs, Arguments):
+        return Arguments(tuple(augment(inputs.values, generator)))
+    return augment(inputs, generator)
+
+
+def is_dict_batch(targets: Any) -> bool:
+    """Return whether the second part of a batch is empty, because the first is a dict."""
+    return isinstance(targets, tuple) and not targets
+
+
+def targets_of(inputs: Any, targets: Any) -> Any:
+    """Return what the loss and the metric get besides the outputs."""
+    return inputs if is_dict_batch(targets) else targets
 
 
 def is_item(value: object) -> bool:
     """Return whether a value has parts, as a sample has and a tensor has not."""
     return isinstance(value, tuple | list | Mapping)
-
-
-def is_pair(value: object) -> bool:
-    """Return whether a value can be an input with its target."""
-    return isinstance(value, tuple | list) and len(value) == 2
 
 
 def describe(value: object) -> str:
@@ -92,25 +119,102 @@ def describe(value: object) -> str:
     return f"a {type(value).__name__}{parts}"
 
 
-def collate(items: Sequence[Any], indices: list[int]) -> tuple[Tensor, Tensor]:
-    """Join items to a batch; unlike torch's function, it names the sample that does not fit."""
-    for index, item in zip(indices, items, strict=True):
-        if not is_pair(item):
+def split(value: Any, owner: str) -> tuple[Any, Any]:
+    """Return the inputs and the targets of a sample or a batch."""
+    if isinstance(value, Mapping):
+        return dict(value), ()
+    if not isinstance(value, tuple | list) or len(value) < 2:
+        raise SampleError(f"{owner} must be {FORMS}, but got {describe(value)}")
+    *inputs, targets = value
+    return inputs[0] if len(inputs) == 1 else Arguments(tuple(inputs)), targets
+
+
+def split_batch(batch: Any) -> tuple[Any, Any]:
+    """Return the inputs and the targets of a batch that the user's code has made."""
+    inputs, targets = split(batch, "a batch")
+    if isinstance(inputs, Arguments):
+        return Arguments(tuple(converted(value, "input") for value in inputs.values)), converted(targets, "target")
+    if is_dict_batch(targets) and isinstance(inputs, dict):
+        return {key: converted(value, part_of(key)) for key, value in inputs.items()}, ()
+    return converted(inputs, "input"), converted(targets, "target")
+
+
+def converted(value: Any, part: str) -> Any:
+    """Return numbers as a tensor. Other values are for the task's augment, its model or its loss to understand."""
+    if isinstance(value, np.ndarray) or (part == "target" and isinstance(value, list) and is_numeric(value)):
+        return as_tensor(value, part)
+    return value
+
+
+def part_of(key: Any) -> str:
+    """Return whether an entry of a dict is an "input" or a "target"."""
+    return "target" if key in LABELS else "input"
+
+
+def collate(items: Sequence[Any], indices: list[int]) -> tuple[Any, Any]:
+    """Join items to a batch. Unlike `default_collate`, this keeps tuples, and names the sample that does not fit."""
+    inputs, targets = zip(*(split(item, f"sample {i}") for i, item in zip(indices, items, strict=True)), strict=True)
+    if not is_dict_batch(targets[0]):
+        if isinstance(targets[0], str):
             raise SampleError(
-                f"sample {index} must be a pair (input, target) as in TensorDataset, but got {describe(item)}"
+                f"the target of sample {indices[0]} must be a tensor or convertible to one, but got a str"
             )
-    inputs, targets = zip(*items, strict=True)
-    return stack(inputs, indices, "input"), stack(targets, indices, "target")
+        return join(inputs, indices, "input", "input"), join(targets, indices, "target", "target")
+    for index, sample in zip(indices, inputs, strict=True):
+        if sample.keys() != inputs[0].keys():
+            raise SampleError(f"sample {index} has the keys {list(sample)}, but sample {indices[0]} {list(inputs[0])}")
+    return {key: join([item[key] for item in inputs], indices, part_of(key), f"entry {key!r}") for key in inputs[0]}, ()
 
 
-def stack(values: Sequence[Any], indices: list[int], part: str) -> Tensor:
-    """Stack the inputs or the targets of samples."""
+def join(values: Sequence[Any], indices: list[int], part: str, title: str) -> Any:
+    """Join one part of all samples, which may be a structure of tensors."""
+    if is_numeric(values[0]) or isinstance(values[0], Tensor):
+        return stack(values, indices, part, title)
+    # Tokenizers return a mapping that is not a dict.
+    flattened = [tree_flatten(dict(v) if isinstance(v, Mapping) else v, is_leaf=is_numeric) for v in values]
+    structure = flattened[0][1]
+    for index, (_, other) in zip(indices, flattened, strict=True):
+        if other != structure:
+            raise SampleError(
+                f"the {title} of sample {index} has other parts than that of sample {indices[0]}. {ADVICE}"
+            )
+    columns = zip(*(leaves for leaves, _ in flattened), strict=True)
+    return tree_unflatten([join_leaves(column, indices, part, title) for column in columns], structure)
+
+
+def join_leaves(values: Sequence[Any], indices: list[int], part: str, title: str) -> Any:
+    """Join values without parts: numbers to a tensor, and strings to a list."""
+    # In a worker, `default_collate` would stack tensors in shared memory, which may be full.
+    if is_numeric(values[0]) or isinstance(values[0], Tensor):
+        return stack(values, indices, part, title)
+    if all(value is None for value in values):
+        return None
+    try:
+        return default_collate(list(values))
+    except TypeError:
+        raise SampleError(
+            f"the {title} of sample {indices[0]} must be a tensor or convertible to one, but got "
+            f"{describe(values[0])}. Convert it in the dataset, or give the Task a collate_fn."
+        ) from None
+
+
+def is_numeric(value: Any) -> bool:
+    """Return whether a value is a number, an array, or a list or tuple of numbers, which becomes a single tensor."""
+    if type(value) not in (list, tuple):
+        return isinstance(value, np.ndarray | np.number | np.bool_ | int | float)
+    while type(value) in (list, tuple) and value:
+        value = value[0]
+    return isinstance(value, np.number | np.bool_ | int | float | list)
+
+
+def stack(values: Sequence[Any], indices: list[int], part: str, title: str) -> Tensor:
+    """Stack one tensor of each sample."""
     tensors = [as_tensor(value, part, f"sample {index}") for index, value in zip(indices, values, strict=True)]
     for index, tensor in zip(indices, tensors, strict=True):
         if tensor.shape != tensors[0].shape:
             raise SampleError(
-                f"the {part} of sample {index} has shape {tuple(tensor.shape)}, but sample {indices[0]} has "
-                f"{tuple(tensors[0].shape)}. Use one shape for all samples, or pad them in __getitems__."
+                f"the {title} of sample {index} has shape {tuple(tensor.shape)}, but sample {indices[0]} has "
+                f"{tuple(tensors[0].shape)}. {ADVICE}"
             )
     return torch.stack(tensors)
 

@@ -12,10 +12,9 @@ from pathlib import Path
 from types import ModuleType
 
 from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.utils.model_state import is_of_user
 
-__all__ = ["explained", "import_file"]
-
-PACKAGE = Path(__file__).parents[1]
+__all__ = ["explained", "import_file", "import_root"]
 
 
 class SearchPath:
@@ -74,7 +73,7 @@ def is_taken(module: str, folder: Path) -> bool:
 
 def import_file(path: Path) -> ModuleType:
     """Run a file, given by its resolved path, as the module that `import` makes of it where that name is free."""
-    root = next(folder for folder in path.parents if not is_package(folder))
+    root = import_root(path)
     names = [*path.parent.relative_to(root).parts, path.stem.replace(".", "_")]
     SEARCH_PATH.enter([root, path.parent], names[0])
     is_free = "." not in path.stem and not is_taken(names[0], root)
@@ -87,6 +86,11 @@ def import_file(path: Path) -> ModuleType:
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+def import_root(path: Path) -> Path:
+    """Return the folder of a file, or the one above its outermost package."""
+    return next(folder for folder in path.parents if not is_package(folder))
 
 
 def is_package(folder: Path) -> bool:
@@ -109,9 +113,3 @@ def explained(what: str) -> Iterator[None]:
         frames = [frame for frame in traceback.extract_tb(error.__traceback__) if is_of_user(Path(frame.filename))]
         place = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
         raise SampleError(f"{what}: {type(error).__name__}: {' '.join(str(error).split())}{place}") from error
-
-
-def is_of_user(path: Path) -> bool:
-    """Return whether a file is neither of Python, nor of this package, nor of an installed one."""
-    is_library = any(path.is_relative_to(folder) for folder in (PACKAGE, Path(traceback.__file__).parent))
-    return path.is_file() and not is_library and not {"site-packages", "dist-packages"} & set(path.parts)

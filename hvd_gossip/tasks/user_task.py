@@ -7,25 +7,40 @@ import dataclasses
 import math
 import os
 import pickle
-import random
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from numbers import Real
+from operator import is_not
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.utils.data import TensorDataset
 
-from hvd_gossip.tasks.base import Metric, Recipe, SampleError, Task
-from hvd_gossip.tasks.datasets import Augment, check_dataset, fetch, fetch_augmented
+from hvd_gossip.tasks.base import Metric, Recipe, SampleError, Task, default_loss
+from hvd_gossip.tasks.datasets import (
+    Augment,
+    Collate,
+    augmented,
+    check_dataset,
+    fetch,
+    fetch_augmented,
+    is_dict_batch,
+    targets_of,
+)
+from hvd_gossip.tasks.source_files import source_digests
 from hvd_gossip.tasks.user_module import explained, import_file
+from hvd_gossip.tasks.validation import SelectedSamples
+from hvd_gossip.utils.batches import count_samples
+from hvd_gossip.utils.seeding import seed_python
 
-__all__ = ["check_file", "load"]
+__all__ = ["check_file", "load", "may_draw_numbers"]
 
 SUFFIX = ".py"
-SETS = {"train": "training set", "test": "test set", "plain": "plain training set"}
+SETS = {"train": "training set", "test": "test set", "plain": "plain training set", "validation": "validation set"}
 
 
 def load(name: str, folder: str | None = None) -> Task:
@@ -40,25 +55,81 @@ def load(name: str, folder: str | None = None) -> Task:
             a part of the task is empty or of the wrong kind.
     """
     path = check_file(name).resolve()
+    files = source_digests(path)
     task = call_file(name, path, folder)
     with explained(f"task {name}"):
         check_kinds(task)
         task = with_plain_values(task)
+    task = dataclasses.replace(task, loss=default_loss if task.loss is F.cross_entropy else task.loss)
+    parts = [part for part in SETS if getattr(task, part) is not None or part in ("train", "test")]
+    for part in parts:
+        with explained(f"task {name}, {SETS[part]}"):
+            check_dataset(getattr(task, part))
+    is_stacked = expects_stacked_tuples(task)
     sets: dict[str, Any] = {}
-    for part, words in SETS.items():
-        if (dataset := getattr(task, part)) is not None or part != "plain":
-            with explained(title := f"task {name}, {words}"):
-                check_dataset(dataset)
-            sets[part] = UserSamples(Origin(path, folder, part), title, dataset)
-    if task.validation is not None:
-        origin = Origin(path, folder, "validation")
-        sets["validation"] = UserSamples(origin, f"task {name}, validation set", task.validation)
+    for part in parts:
+        title = f"task {name}, {SETS[part]}"
+        sets[part] = UserSamples(Origin(path, folder, part), title, (getattr(task, part), task.collate_fn), is_stacked)
+        targets = check_first_batch(sets[part], title)
+        if part == "test" and is_dict_batch(targets) and task.test_batch_size is None:
+            # The logits of a language model for 128 sequences would fill a GPU.
+            task = dataclasses.replace(task, test_batch_size=task.recipe.batch_size)
     if task.augment is not None and task.recipe.seed_batches and not can_pickle(task.augment):
         task = dataclasses.replace(task, augment=UserAugment(Origin(path, folder, "augment"), task.augment))
-    return dataclasses.replace(task, loss=partial(explained_loss, name, task.loss), **sets)
+    return dataclasses.replace(task, loss=partial(explained_loss, name, task.loss), files=files, **sets)
 
 
-def explained_loss(name: str, loss: Callable[[Tensor, Tensor], Tensor], outputs: Tensor, targets: Tensor) -> Tensor:
+def first_indices(dataset: Any) -> list[int]:
+    """Return three samples to try. Two could pass for the inputs and targets of a batch."""
+    return list(range(min(3, len(dataset))))
+
+
+def check_first_batch(samples: UserSamples, title: str) -> Any:
+    """Read the first samples, and return the targets of their batch."""
+    indices = first_indices(samples)
+    inputs, targets = samples.__getitems__(indices)
+    if not isinstance(targets, Tensor) and (count := count_samples(targets_of(inputs, targets))) != len(indices):
+        raise SampleError(
+            f"{title}: a batch of {len(indices)} samples seems to hold {count}. Its labels, or else the first of its "
+            "targets or entries, must be a tensor or a list with one row per sample."
+        )
+    return targets
+
+
+def stack_tuples(batch: tuple[Any, Any]) -> tuple[Any, Any]:
+    """Return a batch whose tuples and lists of equally shaped tensors are single tensors, `[samples, items, …]`."""
+
+    def stack(part: Any) -> Any:
+        are_tensors = type(part) in (tuple, list) and all(isinstance(item, Tensor) for item in part)
+        return torch.stack(part, dim=1) if are_tensors and len({item.shape for item in part}) == 1 else part
+
+    return stack(batch[0]), stack(batch[1])
+
+
+def expects_stacked_tuples(task: Task) -> bool:
+    """Return whether a task only works with `stack_tuples`, which is how releases up to 0.5.0 joined such samples."""
+
+    def works(inputs: Any, targets: Any) -> bool:
+        with contextlib.suppress(Exception):
+            task.loss(task.models[task.model]().eval()(inputs), targets)
+            return True
+        return False
+
+    with contextlib.suppress(Exception), torch.no_grad(), same_random_numbers():
+        batch = fetch(task.test, first_indices(task.test), task.collate_fn)
+        stacked = stack_tuples(batch)
+        return task.collate_fn is None and any(map(is_not, batch, stacked)) and not works(*batch) and works(*stacked)
+    return False
+
+
+def may_draw_numbers(samples: Any) -> bool:
+    """Return whether reading samples runs the user's code, which may draw random numbers."""
+    while isinstance(samples, SelectedSamples):
+        samples = samples.samples
+    return isinstance(samples, UserSamples) and not samples.is_in_tensors
+
+
+def explained_loss(name: str, loss: Callable[[Any, Any], Tensor], outputs: Any, targets: Any) -> Tensor:
     """Return the loss of a task file, which is where a wrong label shows."""
     with explained(f"the loss function of task {name} failed"):
         return loss(outputs, targets)
@@ -69,9 +140,7 @@ def same_random_numbers() -> Iterator[None]:
     """Let `random_split` and the like give the same samples to all processes, and to a run that is resumed."""
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
-        # These two are not set back: the file may seed them itself, for what its datasets draw later.
-        random.seed(0)
-        np.random.seed(0)  # noqa: NPY002
+        seed_python(0)
         yield
 
 
@@ -102,6 +171,10 @@ def check_kinds(task: Task) -> None:
     for name in ("epochs", "batch_size"):
         if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
             raise SampleError(f"recipe.{name} must be a positive integer, but got {value!r}.")
+    if task.collate_fn is not None and not callable(task.collate_fn):
+        raise SampleError(f"collate_fn must be a function or None, but got {type(task.collate_fn).__name__}.")
+    if (size := task.test_batch_size) is not None and (not isinstance(size, int) or size < 1):
+        raise SampleError(f"test_batch_size must be a positive integer or None, but got {size!r}.")
     check_settings(task.recipe)
 
 
@@ -168,9 +241,9 @@ class Origin:
             with same_random_numbers():
                 import_file(self.path)
 
-    def rebuild(self) -> Any:
-        """Run the task file again, and return this part of its task."""
-        return getattr(call_file(str(self.path), self.path, self.folder), self.part)
+    def rebuild(self) -> Task:
+        """Run the task file again, and return its task."""
+        return call_file(str(self.path), self.path, self.folder)
 
 
 class UserAugment:
@@ -178,9 +251,9 @@ class UserAugment:
 
     def __init__(self, origin: Origin, function: Augment | None = None) -> None:
         self._origin = origin
-        self._function = origin.rebuild() if function is None else function
+        self._function = getattr(origin.rebuild(), origin.part) if function is None else function
 
-    def __call__(self, inputs: Tensor, generator: torch.Generator) -> Tensor:
+    def __call__(self, inputs: Any, generator: torch.Generator) -> Any:
         return self._function(inputs, generator)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -193,26 +266,37 @@ class UserSamples:
     Args:
         origin: of the dataset.
         title: its name in messages.
-        dataset: None to let the task file make it again.
+        parts: the dataset and the task's `collate_fn`, or None to let the task file make them again.
+        is_stacked: whether batches go through `stack_tuples`.
     """
 
-    def __init__(self, origin: Origin, title: str, dataset: Any) -> None:
-        if dataset is None:
-            dataset = origin.rebuild()
-        self._origin, self._title, self._dataset = origin, title, dataset
+    def __init__(self, origin: Origin, title: str, parts: tuple[Any, Collate | None] | None, is_stacked: bool) -> None:
+        if parts is None:
+            task = origin.rebuild()
+            parts = (getattr(task, origin.part), task.collate_fn)
+        self._dataset, self._collate_fn = parts
+        self._origin = origin
+        self._title = title
+        self._is_stacked = is_stacked
+        self.is_in_tensors = type(self._dataset) is TensorDataset and self._collate_fn is None
 
     def __len__(self) -> int:
         return len(self._dataset)
 
-    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
+    def __getitems__(self, indices: list[int]) -> tuple[Any, Any]:
         with explained(self._title):
-            return fetch(self._dataset, indices)
+            batch = fetch(self._dataset, indices, self._collate_fn)
+        return stack_tuples(batch) if self._is_stacked else batch
 
     def fetch_augmented(
         self, indices: list[int], augment: Augment | None, generator: torch.Generator
-    ) -> tuple[Tensor, Tensor]:
+    ) -> tuple[Any, Any]:
+        if self._collate_fn is None and not self._is_stacked:
+            with explained(self._title):
+                return fetch_augmented(self._dataset, indices, augment, generator)
+        inputs, targets = self.__getitems__(indices)
         with explained(self._title):
-            return fetch_augmented(self._dataset, indices, augment, generator)
+            return augmented(inputs, augment, generator), targets
 
     def __getitem__(self, index: Any) -> Any:
         return self._dataset[index]
@@ -222,7 +306,8 @@ class UserSamples:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Lambdas and open files are common in datasets, because torch forks its workers; beside MPI we cannot.
-        return UserSamples, (self._origin, self._title, self._dataset if can_pickle(self._dataset) else None)
+        parts = (self._dataset, self._collate_fn)
+        return UserSamples, (self._origin, self._title, parts if can_pickle(parts) else None, self._is_stacked)
 
 
 class TrialPickler(pickle.Pickler):

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain, groupby
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -30,7 +31,7 @@ from hvd_gossip.torch.engine.registry import (
 )
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
 from hvd_gossip.utils.checksums import checksum
-from hvd_gossip.utils.torch_internals import non_persistent_buffers
+from hvd_gossip.utils.torch_internals import non_persistent_buffers, own_buffers
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge", "temporary_mean"]
@@ -200,7 +201,7 @@ def describe_different_buffer(ranks: World, model: nn.Module, operation: str) ->
 
 
 @contextmanager
-def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Iterator[nn.Module]:
+def averaged(model: nn.Module, batches: Iterable[Any] | None = None) -> Iterator[nn.Module]:
     """Temporarily replace the model with the average of all replicas.
 
     Inside the block, parameters and floating-point buffers hold `(1/n) sum_i x_i`. On exit, each replica is restored
@@ -212,8 +213,8 @@ def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Itera
     Args:
         model: The model, with the same architecture on every rank.
         batches: Training inputs of this rank, on the model's device, from which BatchNorm's running statistics are
-            recomputed. Some ranks may have none. By default the statistics are averaged, which only approximates those
-            of the averaged model.
+            recomputed as in `merge`. Some ranks may have none. By default the statistics are averaged, which only
+            approximates those of the averaged model.
 
     Raises:
         ValueError: On every rank, if the architectures differ, or `batches` is empty on all ranks.
@@ -236,7 +237,7 @@ def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Itera
 
 @contextmanager
 def temporary_mean(
-    model: nn.Module, batches: Iterable[Tensor] | None = None, keeps_writes: bool = False
+    model: nn.Module, batches: Iterable[Any] | None = None, keeps_writes: bool = False
 ) -> Iterator[None]:
     """Do what `averaged` does; with `keeps_writes`, a tensor that is written inside keeps its new values."""
     ranks = world.current()
@@ -249,6 +250,7 @@ def temporary_mean(
     kept = kept_weights_of(model)
     changed = [*chain(*parts.values()), *buffers, *counters, *kept.values()]
     own = [tensor.clone() for tensor in changed]
+    places = [] if keeps_writes else list(buffer_places(model))
     checksums: list[int] = []
     try:
         replace_corrupt_buffers(ranks, model)
@@ -260,12 +262,24 @@ def temporary_mean(
             yield
     finally:
         reshard(model)
+        for held, name, buffer in places:
+            # A forward pass may have assigned a new tensor. One of another shape is a cache that has grown.
+            if (now := held.get(name)) is not None and now.shape == buffer.shape:
+                held[name] = buffer
         with torch.no_grad():
             for index, (tensor, value) in enumerate(zip(changed, own, strict=True)):
                 if not checksums or checksum(tensor) == checksums[index]:
                     tensor.copy_(value)
     if not keeps_writes:
         warn_of_changes(frozen)
+
+
+def buffer_places(model: nn.Module) -> Iterator[tuple[dict[str, Tensor | None], str, Tensor]]:
+    """Yield each persistent buffer with the dictionary that holds it, and its name there."""
+    for module in model.modules():
+        for name, buffer in module.named_buffers(recurse=False):
+            if name not in non_persistent_buffers(module):
+                yield own_buffers(module), name, buffer
 
 
 def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
@@ -327,19 +341,24 @@ def buckets_of(parameters: Iterable[Tensor]) -> list[list[Tensor]]:
 
 
 @torch.no_grad()
-def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Module:
+def merge(model: nn.Module, batches: Iterable[Any] | None = None) -> nn.Module:
     """Permanently replace every replica with the average of all replicas.
 
     Parameters and floating-point buffers become `(1/n) sum_i x_i`. Each rank then runs its `batches` through the
     averaged model to recompute BatchNorm's statistics, which are pooled across ranks: `m = sum_i c_i m_i/c` and
-    `v = sum_i c_i (v_i + m_i^2)/c - m^2`, where rank i has c_i of the c batches.
+    `v = sum_i c_i (v_i + m_i^2)/c - m^2`, where a layer has run c_i times on rank i and c times in all.
+
+    A layer that does not run in training mode keeps its averaged statistics. A model in evaluation mode is switched
+    with `model.train()` for this, so if you freeze layers with `eval()`, either do so in your model's `train` method or
+    call this function while the model is in training mode.
 
     Every rank must call this function.
 
     Args:
         model: The model, with the same architecture on every rank.
         batches: Training inputs of this rank, on the model's device. Some ranks may have none. By default the
-            statistics of the replicas are averaged.
+            statistics of the replicas are averaged. Of a tuple or list, the first item is used. A dict is passed as
+            keyword arguments if `forward` has these names.
 
     Returns:
         `model`, modified in place.

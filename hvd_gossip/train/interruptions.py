@@ -6,12 +6,14 @@ import multiprocessing
 import os
 import re
 import signal
+import stat
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from enum import IntEnum
 from multiprocessing import forkserver, resource_tracker
+from pathlib import Path
 from types import FrameType
 from typing import TypeVar
 
@@ -34,8 +36,9 @@ __all__ = [
 ]
 
 EXIT_STATUS = STOPPED_STATUS
-SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
-"""What schedulers send before they end or preempt a job."""
+SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
+"""What schedulers send before they end or preempt a job, and Ctrl-C."""
+OPEN_MPI_LAUNCHERS = ("prterun", "mpirun", "orterun", "mpiexec")
 MAX_STEPS = 64
 """Steps from one comparison of requests to the next; quick steps are compared about once a second."""
 VOTE_SECONDS = 1.0
@@ -98,16 +101,33 @@ def follow_parent(worker: int) -> None:
     threading.Thread(target=follow, daemon=True).start()
 
 
+def tell_past_launcher(text: str) -> None:
+    """Write to the terminal or pipe of Open MPI's launcher, if that has started this process.
+
+    After Ctrl-C, the launcher drops the output of its ranks, sends them SIGTERM, and kills them a moment later.
+    """
+    parent = Path("/proc", str(os.getppid()))
+    with suppress(OSError):
+        # In a file, the launcher's own output would overwrite the text.
+        is_file = stat.S_ISREG((parent / "fd/2").stat().st_mode)
+        if (parent / "comm").read_text().strip() in OPEN_MPI_LAUNCHERS:
+            descriptor = os.open("/dev/tty" if is_file else parent / "fd/2", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
+            os.write(descriptor, os.fsencode(text))
+            os.close(descriptor)
+
+
 class Interruptions:
     """Finds out, at the same step on all processes, that one of them wants a checkpoint or the end.
 
-    Handlers note the signal and do nothing else: MPI must not be called from them.
+    Handlers only note the signal, and say what is saved: MPI must not be called from them. A second Ctrl-C ends the
+    process at once.
 
     Args:
         is_first: return whether this is process 0, which asks for checkpoints; another one can take its place.
         compare: return the largest of some numbers that all processes have given, perhaps in an earlier call.
         interval: seconds from one checkpoint to the next, 0 for none.
         has_diverged: return whether this process has seen that the run diverges.
+        describe_saved: return a sentence on the newest checkpoint.
     """
 
     def __init__(
@@ -116,7 +136,9 @@ class Interruptions:
         compare: Callable[[Sequence[int]], Sequence[int]],
         interval: float = 0.0,
         has_diverged: Callable[[], bool] = lambda: False,
+        describe_saved: Callable[[], str] = str,
     ) -> None:
+        self._describe_saved = describe_saved
         self._is_first, self._compare, self._interval = is_first, compare, interval
         self._has_diverged = has_diverged
         self._signal: signal.Signals | None = None
@@ -125,7 +147,10 @@ class Interruptions:
         self._handlers = ExitStack()
 
     def __enter__(self) -> Interruptions:
-        self._handlers.enter_context(handling(SIGNALS, self._note))
+        # A shell starts jobs in the background with Ctrl-C ignored.
+        is_ignored = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
+        numbers = [number for number in SIGNALS if number != signal.SIGINT or not is_ignored]
+        self._handlers.enter_context(handling(numbers, self._note))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
         return self
 
@@ -133,7 +158,22 @@ class Interruptions:
         self._handlers.close()
 
     def _note(self, number: int, frame: FrameType | None) -> None:
+        is_repeated = self._signal == number
         self._signal = signal.Signals(number)
+        if is_repeated and number == signal.SIGINT:
+            raise KeyboardInterrupt
+        if is_repeated or not self._is_first() or link.folder():
+            return
+        # `print` must not be called while the interrupted code is printing.
+        if number == signal.SIGINT:
+            os.write(2, os.fsencode(f"{self._describe_saved()} Saving a new one; Ctrl-C again quits without it.\n"))
+        elif number == signal.SIGTERM:
+            tell_past_launcher(f"{self._describe_saved()} Run the same command again to resume.\n")
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether this process has received Ctrl-C."""
+        return self._signal == signal.SIGINT
 
     @property
     def has_signal(self) -> bool:

@@ -149,7 +149,8 @@ class TrainConfig:
     """Fault tolerance. When a rank fails, abort the job, continue without the rank, or continue and replace the rank
     before the next epoch. See docs/failures.rst."""
     on_divergence: Literal["stop", "continue"] = "stop"
-    """Whether to stop with exit status 76 or only warn when a loss or parameter becomes NaN or infinite."""
+    """Whether to stop with exit status 76 or only warn when a loss or parameter becomes NaN or infinite, or the
+    loss grows 10,000-fold."""
     failures: str | None = None
     """Rank failures to inject, as RANK@STEP,…. The other ranks continue if on_failure=continue, and always in
     simulate."""
@@ -173,10 +174,11 @@ class TrainConfig:
     the folder RUN-part2, then RUN-part3, and so on."""
     checkpoint_every: str | None = None
     """Checkpoint interval within an epoch, in steps (500) or minutes (10min) (default: only at the ends of epochs,
-    and when SIGTERM or SIGUSR1 stops the run)."""
-    merge: bool = False
-    """Whether to average all replicas at the end and recompute BatchNorm statistics on the training data. Writes
-    merged.pt and merged.json to the run folder."""
+    and when a signal stops the run)."""
+    merge: bool | None = None
+    """Whether to average all replicas at the end, recompute BatchNorm statistics on the training data, and write
+    merged.pt and merged.json to the run folder. With true, the replicas are also scored if evaluate is averaged
+    (default: the model is written)."""
     epochs: PositiveInt | None = None
     """Number of epochs (default: from the task's recipe)."""
     n: PositiveInt | None = None

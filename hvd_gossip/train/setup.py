@@ -33,6 +33,7 @@ from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
+from hvd_gossip.utils.seeding import Seeds
 
 __all__ = ["Setup", "build", "check", "select_samples"]
 
@@ -45,12 +46,20 @@ class Setup(NamedTuple):
         task: with its data, and with its recipe in the version of the run.
         algorithm: what is run.
         schedule: round -> graph, of replicas or of groups of them.
+        predates_seeding: whether release 0.5.0 or an earlier one has begun the run. The code of its task file then
+            keeps drawing from PyTorch's generator as it did there.
     """
 
     config: TrainConfig
     task: Task
     algorithm: Algorithm
     schedule: Schedule
+    predates_seeding: bool = False
+
+    @property
+    def seeds(self) -> Seeds:
+        """The seeds for the code of a task file. Our own tasks draw only from generators that they are given."""
+        return Seeds(self.config.seed if tasks.is_user_task(self.config.task) else None, not self.predates_seeding)
 
     @property
     def has_graph(self) -> bool:
@@ -91,7 +100,7 @@ def build(config: TrainConfig, n: int, task: Task | None = None) -> Setup:
     if resolved.optimizer.name == "muon":
         models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}
         task = dataclasses.replace(task, models=models)
-    return Setup(resolved, task, method, graph)
+    return Setup(resolved, task, method, graph, run_folder.predates_task_files(first_part(resolved, n)))
 
 
 def build_for_muon(constructor: Callable[[], nn.Module]) -> nn.Module:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import time
 import warnings
@@ -25,6 +26,7 @@ from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
+from hvd_gossip.train.final_model import write_final_model
 from hvd_gossip.train.interruptions import (
     DIVERGED_STATUS,
     EXIT_STATUS,
@@ -35,10 +37,11 @@ from hvd_gossip.train.interruptions import (
     parse_interval,
 )
 from hvd_gossip.train.process_group import from_first
-from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage, complete_checkpoints, read_files
-from hvd_gossip.train.records.data_record import describe_data, record_data, warn_of_other_origin
+from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Saved, Stage, complete_checkpoints, read_files
+from hvd_gossip.train.records.data_record import describe_data, record_data, record_edit, warn_of_other_origin
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
 from hvd_gossip.train.records.log import Recorder, copy_records, read
+from hvd_gossip.train.records.merged import MERGED, is_current
 from hvd_gossip.train.records.run_folder import CONFIG, read_config, save_about
 from hvd_gossip.train.records.wall_time import TimeHints, time_entries
 from hvd_gossip.train.setup import Setup
@@ -120,7 +123,7 @@ class Trainer:
     def __init__(self, parts: Setup, backend: Backend) -> None:
         config = parts.config
         assert config.run is not None and config.epochs is not None and config.n is not None
-        self.config, self.task, self.backend, self.group = config, parts.task, backend, backend.group
+        self.config, self.task, self.backend, self.group = config, backend.task, backend, backend.group
         self.folder, self.epochs, self.steps = Path(config.run), config.epochs, backend.steps_per_epoch
         steps, count = self.steps * self.epochs, lambda: backend.replicas
         if self.group.rank == 0:
@@ -150,29 +153,66 @@ class Trainer:
             self._checkpoints = self._open_folder()
             if from_first(self.group, self._is_done_without_checkpoints):
                 recorder.say(f"all {self.epochs} epochs are already done; no checkpoint was kept")
+                from_first(self.group, lambda: record_edit(self.folder, self.task, will_train=False))
+                self._show_kept_model()
                 return self.folder
             self._resume()
+            was_done = state.epoch >= self.epochs
+            from_first(self.group, lambda: record_edit(self.folder, self.task, will_train=not was_done))
             self.group.run_collectively(lambda: recorder.open(state.epoch))
             self._interruptions = Interruptions(
-                lambda: self.group.rank == 0, backend.compare_requests, self._seconds_between, self._divergence.is_seen
+                lambda: self.group.rank == 0,
+                backend.compare_requests,
+                self._seconds_between,
+                self._divergence.is_seen,
+                self._describe_saved,
             )
             with self._interruptions:
                 for epoch in range(state.epoch, self.epochs):
                     self._run_epoch(epoch)
                     if config.on_failure == "replace" and backend.replicas < (config.n or 0):
                         # The new ranks start from a checkpoint, which the gap or a late death may have prevented.
-                        self._checkpoints.save(Position(state.epoch), state.state_dict())
+                        self._checkpoints.save(Position(state.epoch), self._saved_state())
                         break
-            recorder.take_over(state.epoch)
-            recorder.close()
-            if state.epoch < self.epochs:
-                return None
-            if config.merge:
-                recorder.merged(*backend.merge(self.epochs))
+                recorder.take_over(state.epoch)
+                recorder.close()
+                if state.epoch < self.epochs:
+                    return None
+                if was_done and from_first(self.group, self._keeps_model):
+                    self._show_kept_model()
+                elif config.merge is not False:
+                    self._merge()
             if not config.keep_checkpoints:
                 self._checkpoints.remove_all()
             self.group.barrier()
             return self.folder
+
+    def _keeps_model(self) -> bool:
+        """Return whether a run that had ended before has its model already."""
+        return is_current(self.folder / MERGED, self.epochs)
+
+    def _show_kept_model(self) -> None:
+        if self.group.rank == 0 and (self.folder / MERGED).exists():
+            print(f"model: {self.folder / MERGED}", flush=True)
+
+    def _merge(self) -> None:
+        """Write the mean of all replicas and its score to the run folder."""
+        try:
+            record = write_final_model(
+                self.backend, self.config, StopCheck(self.group, self._interruptions.wants_to_stop)
+            )
+        except StoppedError:
+            self._stop(self.epochs)
+        self._divergence.warn_of_average(record, "merged")
+
+    def _describe_saved(self) -> str:
+        """Return what a run that is interrupted now has on the disk."""
+        if not (saved := complete_checkpoints(self._checkpoints.folder)):
+            return f"{self.folder}: interrupted before its first checkpoint."
+        return f"{self.folder}: interrupted. The last checkpoint is from {saved[-1][0].describe(self.epochs)}."
+
+    def _saved_state(self) -> dict[str, Any]:
+        return {**self.state.state_dict(), "first_loss": self._divergence.first_loss}
 
     def _run_epoch(self, epoch: int) -> None:
         """Train, evaluate, record and save an epoch, or what is left of it."""
@@ -192,7 +232,7 @@ class Trainer:
         self._recorder.take_over(epoch)
         if self._divergence.is_in(record):
             self._end_diverged(epoch)
-        self._divergence.warn_of_test_set(record)
+        self._divergence.warn_of_epoch(record)
         self._end_epoch(record, begin, evaluation)
 
     def _end_epoch(self, record: dict[str, Any], begin: float, evaluation: float) -> None:
@@ -206,7 +246,7 @@ class Trainer:
         is_due = is_last or checkpoints.minutes_since_last >= (self.config.checkpoint_gap or 0)
         saves, stops = self.group.allreduce_sum([is_due, self._interruptions.wants_to_stop()], "end the epoch")
         if saves or stops:
-            checkpoints.write(Position(state.epoch), state.state_dict())
+            checkpoints.write(Position(state.epoch), self._saved_state())
         record |= time_entries(self.group, time.perf_counter() - begin, evaluation, checkpoints.reset_seconds())
         # A checkpoint counts only after its record, without which it could not be resumed.
         self._recorder.take_over(state.epoch - 1)
@@ -228,7 +268,7 @@ class Trainer:
             return False
         records = read(self.folder / "metrics.jsonl")
         is_done = len(records) == self.epochs and "diverged" not in records[-1]
-        if is_done and self.config.merge and not (self.folder / "merged.pt").exists():
+        if is_done and self.config.merge and not (self.folder / MERGED).exists():
             raise ValueError(f"--merge needs a checkpoint, but {self.folder} kept none. Train again in another folder.")
         return is_done
 
@@ -320,7 +360,7 @@ class Trainer:
         elif request is Request.STOP:
             self._stop(epoch)
         else:
-            self._checkpoints.start(self._position(epoch), self.state.state_dict())
+            self._checkpoints.start(self._position(epoch), self._saved_state())
             if not self.backend.has_common_steps:
                 self._checkpoints.finish()
 
@@ -330,18 +370,17 @@ class Trainer:
     def _stop(self, epoch: int) -> NoReturn:
         """Save a checkpoint and exit. If the epoch has no steps left, the resumed run begins with its evaluation."""
         position = self._position(epoch)
-        self._checkpoints.save(position, self.state.state_dict())
+        self._checkpoints.save(position, self._saved_state())
         self._recorder.close()
         if self.group.rank == 0 and not link.folder():
             print(
-                f"{self.folder}: stopped by a signal after {position.epoch} of {self.epochs} epochs and "
-                f"{position.step} steps, saved in {self._checkpoints.reset_seconds():.1f} s. Run the same command "
-                "again to resume.",
+                f"{self.folder}: stopped by a signal after {position.describe(self.epochs)}, saved in "
+                f"{self._checkpoints.reset_seconds():.1f} s. Run the same command again to resume.",
                 flush=True,
             )
-        self.group.barrier()
+        is_interrupted = any(self.group.allgather(self._interruptions.is_interrupted))
         link.note(has_left=True, is_preempted=self._interruptions.has_signal)
-        sys.exit(EXIT_STATUS)
+        sys.exit(128 + signal.SIGINT if is_interrupted else EXIT_STATUS)
 
     def _end_diverged(self, epoch: int) -> None:
         """Tell that the run has diverged, and end it on all processes unless it shall go on."""
@@ -359,7 +398,7 @@ class Trainer:
         record |= empty_entries(self.task.metric) | self._costs(max(1, current.step))
         record |= time_entries(self.group, current.seconds, 0.0, self._checkpoints.reset_seconds())
         if self._recorder.log:
-            self._recorder.log.write({**record, "diverged": found._asdict()})
+            self._recorder.log.write({**record, "diverged": found.entry()})
         self._recorder.close()
         self.group.barrier()
         sys.exit(DIVERGED_STATUS)
@@ -400,7 +439,9 @@ class Trainer:
         state = self.state
         if saved := self._checkpoints.load():
             epoch, step = saved.position
+            self.group.run_collectively(lambda: self._check_fit(saved))
             state.load_state_dict(saved.state, epoch)
+            self._divergence.first_loss = saved.state.get("first_loss")
             if self.backend.start_new_replicas(saved.size):
                 step = 0
                 state.begin_epoch(epoch)
@@ -415,6 +456,16 @@ class Trainer:
             end = "" if state.epoch < self.epochs else "; no epochs remain"
             within = f", at step {state.current.step} of the next one" if state.current.step else ""
             self._recorder.say(f"continuing after {state.epoch} epochs of {run}{within}{end}")
+
+    def _check_fit(self, saved: Saved) -> None:
+        """Check that a checkpoint is of the model that the task builds now."""
+        try:
+            self.backend.check_state(saved.state["replicas"])
+        except ValueError as error:
+            raise ValueError(
+                f"{self.folder} was trained with a different model than {self.config.task} builds now: {error}. "
+                f"Restore the model, or choose another folder with --run and start it with --init_from {self.folder}."
+            ) from error
 
     def _find_position(self, run: Path) -> tuple[int, EpochState | None]:
         """Return the epochs that another run has done. An elastic run also keeps the samples done of the next one."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import torch
@@ -14,16 +15,17 @@ from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train.backends.computation import Computation, choose_precision
 from hvd_gossip.train.backends.device import capability
-from hvd_gossip.train.backends.evaluation import Evaluator, means
+from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.step_losses import StepLosses
-from hvd_gossip.train.backends.task_model import build_model, fit_batches
+from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
 from hvd_gossip.train.config import parse_failures
 from hvd_gossip.train.interruptions import Request, StopCheck, StoppedError
 from hvd_gossip.train.norms import NormRecorder
 from hvd_gossip.train.process_group import ProcessGroup
-from hvd_gossip.train.records.entries import Evaluation, merged_entries
+from hvd_gossip.train.records.entries import Evaluation
+from hvd_gossip.train.records.merged import portable_state
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["Backend"]
@@ -56,6 +58,7 @@ class Backend(ABC):
 
     Attributes:
         model: a model of the kind that is trained.
+        task: with the defaults that depend on the model.
         computation: its precision, memory format and compilation.
         loader: reads all batches of this process.
         steps_per_epoch: until the last replica has used its shard.
@@ -84,12 +87,13 @@ class Backend(ABC):
         take: Callable[[int], int] | None = None,
     ) -> None:
         self.group, self._device, self._rows = group, device, rows
-        self.model: nn.Module = group.run_collectively(lambda: group.warn_on_rank_0(lambda: build_model(setup, device)))
-        self._setup: Setup = group.run_collectively(lambda: fit_batches(setup, self.model, device))
-        self._task = self._setup.task
+        built = group.run_collectively(lambda: group.warn_on_rank_0(lambda: build_model(setup, device)))
+        self.model: nn.Module = built[0]
+        self._setup: Setup = built[1]
+        self.task = self._setup.task
         oldest = min(group.allgather(capability(device)))
         self.computation: Computation = group.run_collectively(lambda: self._build_computation(oldest))
-        self.loader = self._build_loader(cores)
+        self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
         self._shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
         self._evaluator = Evaluator(self._setup, self.loader, self._shards, self.computation, device)
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
@@ -105,13 +109,13 @@ class Backend(ABC):
 
     def _build_loader(self, cores: int) -> Loader:
         config = self._setup.config
-        recipe = self._task.recipe
+        recipe = self.task.recipe
         is_on_gpu = self._device.type == "cuda"
         workers = config.data.workers
         if workers is None:
             busy = 1 if is_on_gpu else torch.get_num_threads()
             workers = fit_workers(recipe.workers, cores - busy, self.group.local_size)
-        reader = BatchReader(self._task, config.seed if recipe.seed_batches else None, self.computation.channels_last)
+        reader = BatchReader.of(self._setup, self.computation.channels_last)
         return Loader(reader, loader_options(workers, config.seed, self.group.rank, is_on_gpu), self._rows)
 
     def reset_data_seconds(self) -> float:
@@ -147,8 +151,12 @@ class Backend(ABC):
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
 
     @abstractmethod
-    def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
-        """Return the mean of all replicas, with BatchNorm's statistics from the training data, and its totals."""
+    def _merged(self, epoch: int, check: StopCheck) -> AbstractContextManager[Tensor]:
+        """Let the model be the mean of all replicas inside, with BatchNorm recalibrated, and give its totals."""
+
+    @abstractmethod
+    def _has_changed_attributes(self) -> bool:
+        """Return whether training has changed anything in the model that its `state_dict` may lack."""
 
     @abstractmethod
     def start_new_replicas(self, saved: int) -> bool:
@@ -210,7 +218,15 @@ class Backend(ABC):
 
     def mean_losses(self) -> list[float | None]:
         """Return each replica's mean training loss of the epoch; None for one without data."""
-        return [float(losses.mean()) if len(losses) else None for losses in self.losses()]
+        counted = self.losses()
+        if self.skips_overflows:
+            counted = [losses[losses.isfinite()] if losses.isfinite().any() else losses for losses in counted]
+        return [float(losses.mean()) if len(losses) else None for losses in counted]
+
+    @property
+    def skips_overflows(self) -> bool:
+        """Whether a step whose loss is not finite is skipped, as the gradient scaler does."""
+        return self.computation.precision == "fp16"
 
     def results(self, epoch: int, is_evaluated: bool, check: StopCheck) -> dict[str, Any]:
         """Return losses, what replicas and their mean reach, and their distance; all processes call it."""
@@ -219,14 +235,15 @@ class Backend(ABC):
         return {
             "train_loss": sum(known) / max(1, len(known)),
             "train_loss_replicas": losses,
-            **(self._test_results(epoch, check) if is_evaluated else {}),
+            **(self.test_results(epoch, check, self._setup.config.evaluate != "averaged") if is_evaluated else {}),
             "consensus_distance": self._consensus_distance(),
         }
 
-    def _test_results(self, epoch: int, check: StopCheck) -> dict[str, Any]:
+    def test_results(self, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
+        """Return what the mean of the replicas reaches on the test set, and with `each` what each of them does."""
         random_state = torch.get_rng_state()
         try:
-            return self._evaluate(epoch, self._setup.config.evaluate != "averaged", check).record(self._task.metric)
+            return self._evaluate(epoch, each, check).record(self.task.metric)
         except StoppedError:
             # A dataset may have drawn random numbers, which the resumed evaluation will draw again.
             torch.set_rng_state(random_state)
@@ -238,12 +255,18 @@ class Backend(ABC):
         self._died, self._replacements = [], []
         return {name: entries for name, entries in events.items() if entries}
 
-    def merge(self, epoch: int) -> tuple[nn.Module, dict[str, Any]]:
-        """Return one model made of all replicas, and its record; all processes call it."""
-        before = self._evaluate(epoch, True, StopCheck(self.group))
-        distance = self._consensus_distance()
-        model, sums = self._average(epoch)
-        return model, merged_entries(self._task.metric, before, distance, *means(self._task, sums.tolist()))
+    def merge(self, epoch: int, check: StopCheck) -> tuple[dict[str, Any], Tensor]:
+        """Return the `state_dict` of the mean of all replicas on process 0, and its totals; all processes call it."""
+        has_attributes = self._has_changed_attributes()
+        with self._merged(epoch, check) as sums:
+            if self.group.rank:
+                return {}, sums
+            if has_attributes:
+                warn_of_lost_state(self._setup, self.model, self._device)
+            return portable_state(self.model.state_dict()), sums
+
+    def check_state(self, state_dict: dict[str, Any]) -> None:  # noqa: B027
+        """Raise a ValueError if a state is not of this model. This waits for no other process."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return what was recorded of this epoch; a subclass adds its replicas."""

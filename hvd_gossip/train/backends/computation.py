@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -11,11 +10,15 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.sim.stack import recurrent_module
+from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.loading import in_format
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils.batches import call_model, count_samples, map_tensors
+from hvd_gossip.utils.model_state import preserved
 
-__all__ = ["AUTOCAST_DTYPES", "Computation", "autocast", "choose_precision", "store_channels_last"]
+__all__ = ["AUTOCAST_DTYPES", "Computation", "autocast", "batch_loss", "choose_precision", "store_channels_last"]
 
 AUTOCAST_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 VOLTA = 7
@@ -51,6 +54,11 @@ def autocast(device: torch.device, precision: str) -> contextlib.AbstractContext
     """Return the context of a forward pass."""
     dtype = AUTOCAST_DTYPES.get(precision)
     return torch.autocast(device.type, dtype) if dtype else contextlib.nullcontext()
+
+
+def batch_loss(task: Task, model: nn.Module, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
+    """Return the loss of a batch. `call` is the model, or calls it with the tensors of a replica."""
+    return task.loss(call_model(call, model, inputs), targets_of(inputs, targets))
 
 
 def store_channels_last(model: nn.Module, is_enabled: bool = True) -> nn.Module:
@@ -110,27 +118,28 @@ class Computation:
         return ", ".join(name for name, is_used in settings.items() if is_used)
 
     def _try_model(self) -> None:
-        """Take a gradient of a copy: not every operator has 16 bits, and `view` needs the usual memory format."""
+        """Take a gradient: not every operator has 16 bits, and `view` needs the usual memory format."""
         remedies = {"--precision fp32": self.precision in AUTOCAST_DTYPES, "--channels_last false": self.channels_last}
         remedy = " or ".join(option for option, applies in remedies.items() if applies)
-        with kept_random_state(self._device):
+        with kept_random_state(self._device), preserved(self._model, with_parameters=True):
             batch = self._task.test.__getitems__([0] * max(2, self._task.min_batch_size))
-            inputs, targets = (part.to(self._device) for part in batch)
+            inputs, targets = map_tensors(lambda tensor: tensor.to(self._device), batch)
             with refused(f"The model fails with {self} on {self._device.type}", remedy):
-                self.loss(copy.deepcopy(self._model), inputs, targets).backward()
+                self.loss(self._model, inputs, targets).backward()
+        self._model.zero_grad()
 
-    def loss(self, call: Callable[[Tensor], Any], inputs: Tensor, targets: Tensor) -> Tensor:
+    def loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
         """Return the loss of a training batch. `call` is the model, or calls it with the tensors of a replica."""
         if self.channels_last:
             inputs = in_format(inputs, torch.channels_last)
-        is_compiled = self._compiled and self._compiled_size in (0, len(targets))
+        is_compiled = self._compiled and self._compiled_size in (0, count_samples(targets_of(inputs, targets)))
         forward = self._compiled_forward() if is_compiled else contextlib.nullcontext()
         with autocast(self._device, self.precision), forward:
-            return self._task.loss(call(inputs), targets)
+            return self.plain_loss(call, inputs, targets)
 
-    def plain_loss(self, call: Callable[[Tensor], Any], inputs: Tensor, targets: Tensor) -> Tensor:
+    def plain_loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
         """Return the loss without autocast and compilation, for probes, which measure small differences."""
-        return self._task.loss(call(inputs), targets)
+        return batch_loss(self._task, self._model, call, inputs, targets)
 
     @contextlib.contextmanager
     def _compiled_forward(self) -> Iterator[None]:

@@ -18,6 +18,7 @@ from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.sim import Stack
 from hvd_gossip.sim.stack import recurrent_module
 from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.tasks.validation import SelectedSamples, evaluated_on, fixed_subset
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.train.backends.computation import AUTOCAST_DTYPES, Computation, autocast
@@ -28,8 +29,11 @@ from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.batches import call_model, count_samples, map_tensors, tensors_of
+from hvd_gossip.utils.model_state import preserved
+from hvd_gossip.utils.seeding import Purpose
 
-__all__ = ["Evaluator", "averaged_model", "batch_totals", "count_replica_samples", "means", "test_batches", "totals"]
+__all__ = ["Evaluator", "batch_totals", "count_replica_samples", "means", "test_batches", "totals"]
 
 BATCH_SIZE = 128
 CHUNK_SAMPLES = 1024
@@ -38,11 +42,13 @@ CHUNK_NUMBERS = 1 << 22
 """More of them are, until their modules have returned so many numbers."""
 
 
-def test_batches(count: int, size: int = 1, rank: int = 0) -> Iterable[list[int]]:
-    """Return the indices of the samples that a process evaluates of `count`, in batches."""
+def test_batches(task: Task, size: int = 1, rank: int = 0) -> Iterable[list[int]]:
+    """Return the indices of the test samples that one of `size` processes evaluates, in batches."""
+    count = len(task.test)
+    length = task.test_batch_size or BATCH_SIZE
     # Whole batches are dealt: a loss with weights of classes depends on which samples share a batch.
-    starts = range(0, count, BATCH_SIZE)[rank::size]
-    return (list(range(start, min(start + BATCH_SIZE, count))) for start in starts)
+    starts = range(0, count, length)[rank::size]
+    return (list(range(start, min(start + length, count))) for start in starts)
 
 
 def count_replica_samples(config: TrainConfig, task: Task) -> int:
@@ -54,8 +60,8 @@ def count_replica_samples(config: TrainConfig, task: Task) -> int:
 
 def totals(model: nn.Module, task: Task, device: torch.device, size: int = 1, rank: int = 0) -> Tensor:
     """Return sums of loss and metric over the test set, or a process's part of it, and the samples; float64 `[3]`."""
-    batches = map(task.test.__getitems__, test_batches(len(task.test), size, rank))
-    return model_totals(model, task, ((inputs.to(device), targets.to(device)) for inputs, targets in batches))
+    batches = map(task.test.__getitems__, test_batches(task, size, rank))
+    return model_totals(model, task, (map_tensors(lambda tensor: tensor.to(device), batch) for batch in batches))
 
 
 @torch.no_grad()
@@ -66,22 +72,26 @@ def model_totals(model: nn.Module, task: Task, batches: Iterable[Batch], precisi
     sums = None
     for inputs, targets in batches:
         with autocast(device, precision):
-            found = batch_totals(task, widened(model(inputs), precision), targets)
+            outputs = widened(call_model(model, model, inputs), precision)
+            found = batch_totals(task, outputs, targets_of(inputs, targets))
         sums = found if sums is None else sums.add_(found)
     return torch.zeros(3, dtype=torch.float64) if sums is None else sums.cpu()
 
 
 def widened(outputs: Any, precision: str) -> Any:
     """Return the outputs of a pass under autocast in float32, which a metric expects."""
-    is_narrow = isinstance(outputs, Tensor) and outputs.dtype == AUTOCAST_DTYPES.get(precision)
-    return outputs.float() if is_narrow else outputs
+    narrow = AUTOCAST_DTYPES.get(precision)
+    if narrow is None:
+        return outputs
+    return map_tensors(lambda value: value.float() if getattr(value, "dtype", None) == narrow else value, outputs)
 
 
-def batch_totals(task: Task, outputs: Tensor, targets: Tensor) -> Tensor:
+def batch_totals(task: Task, outputs: Any, targets: Any) -> Tensor:
     """Return sums of loss and metric over a batch, and its samples; float64 `[3]` on the device of the loss."""
     loss = task.loss(outputs, targets).double().reshape(())
     score = task.metric.per_sample(outputs, targets).double().sum().to(loss.device)
-    return torch.stack([loss * len(targets), score, torch.full_like(loss, len(targets))])
+    count = count_samples(targets)
+    return torch.stack([loss * count, score, torch.full_like(loss, count)])
 
 
 def means(task: Task, sums: Sequence[float]) -> tuple[float, float]:
@@ -92,6 +102,8 @@ def means(task: Task, sums: Sequence[float]) -> tuple[float, float]:
 
 class Evaluator:
     """Evaluates the averaged model on the whole test set, and the replicas on the same or on a common sample of it.
+
+    An evaluation leaves no trace in the buffers and attributes of a model.
 
     Args:
         setup: of the run.
@@ -105,6 +117,7 @@ class Evaluator:
         self, setup: Setup, loader: Loader, shards: Shards, computation: Computation, device: torch.device
     ) -> None:
         self._task = self._sampled_task = task = setup.task
+        self._seeds = setup.seeds
         self._loader = loader
         self._shards = shards
         self._precision = computation.precision
@@ -122,10 +135,13 @@ class Evaluator:
         was_training = model.training
         with check.sharing_errors():
             inputs, sample, part = self._load(model, epoch, each, size, ranks.rank)
-            calibration = list(chain.from_iterable(inputs))
-            own = model_totals(model, self._sampled_task, check.over(sample), self._precision)
-            with hvd.averaged(model, check.over(calibration)):
-                sums = allreduce.sum_(ranks, model_totals(model, self._task, check.over(part), self._precision))
+            calibration = [(batch,) for batch in chain.from_iterable(inputs)]
+            with preserved(model), self._seeds.use(Purpose.TEST):
+                own = model_totals(model, self._sampled_task, check.over(sample), self._precision)
+            model.eval()
+            numbers = self._seeds.use(Purpose.CALIBRATION, ranks.rank, epoch)
+            with preserved(model), numbers, hvd.averaged(model, check.over(calibration)):
+                sums = allreduce.sum_(ranks, self._totals_of(model, check.over(part)))
         model.train(was_training)
         replicas = ranks.allgather(own.tolist()) if each else []
         if ranks.size < size:
@@ -135,37 +151,62 @@ class Evaluator:
 
     def of_stack(self, stack: Stack, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the mean of simulated replicas, and with `each` also every replica."""
-        stack.model.eval()
+        stack.train(False)
         inputs, sample, whole = self._load(stack.model, epoch, each)
-        model = averaged_model(stack, map(check.over, inputs))
+        with stack.use_mean() as model:
+            seen = self.moments(model, map(check.over, inputs), epoch)
         is_batched = self._is_plain and not recurrent_module(stack.model)
-        replicas = stacked_totals(stack, self._sampled_task, sample, check, self._precision, is_batched)
-        sums = model_totals(model, self._task, check.over(whole), self._precision)
+        with stack.preserved(), self._seeds.use(Purpose.TEST):
+            replicas = stacked_totals(stack, self._sampled_task, sample, check, self._precision, is_batched)
+        with stack.use_mean() as model:
+            batch_norm.assign(batch_norm.layers(model), seen)
+            sums = self._totals_of(model, check.over(whole))
         return self._result(sums, replicas.tolist() if each else [])
+
+    def moments(self, model: nn.Module, inputs: Iterable[Iterable[Any]], epoch: int) -> batch_norm.Moments:
+        """Return what the BatchNorm layers of an averaged model see of each replica's inputs."""
+        layers = batch_norm.layers(model)
+        parts = []
+        for rank, batches in enumerate(inputs if layers else ()):
+            with self._seeds.use(Purpose.CALIBRATION, rank, epoch):
+                parts.append(batch_norm.moments(model, layers, batches))
+        return batch_norm.total(parts)
+
+    def merge(self, model: nn.Module, epoch: int, check: StopCheck) -> Tensor:
+        """Give the mean of all replicas BatchNorm's statistics of the whole training set, and return its totals."""
+        seen = self.moments(model, map(check.over, self._shards.all_inputs(epoch)), epoch)
+        batch_norm.assign(batch_norm.layers(model), seen)
+        return self.totals(model)
 
     def totals(self, model: nn.Module, size: int = 1, rank: int = 0) -> Tensor:
         """Return the totals of one model over the test set, or over a process's part of it."""
-        loaded = self._loader.load(map(BatchKey, test_batches(len(self._task.test), size, rank)))
-        return model_totals(model, self._task, map(self._upload, loaded), self._precision)
+        loaded = self._loader.load(map(BatchKey, test_batches(self._task, size, rank)))
+        with preserved(model):
+            return self._totals_of(model, map(self._upload, loaded))
+
+    def _totals_of(self, model: nn.Module, batches: Iterable[Batch]) -> Tensor:
+        with self._seeds.use(Purpose.TEST):
+            return model_totals(model, self._task, batches, self._precision)
 
     def _load(
         self, model: nn.Module, epoch: int, each: bool, size: int = 1, rank: int = 0
-    ) -> tuple[Iterable[list[Tensor]], Iterator[Batch], Iterator[Batch]]:
+    ) -> tuple[Iterable[list[Any]], Iterator[Batch], Iterator[Batch]]:
         """Return each replica's inputs for BatchNorm, the sample and this process's part, to be used in this order.
 
         In a large job, each of them is a single batch. One pass lets different workers read them at the same time.
         """
         has_statistics = bool(batch_norm.layers(model))
         first = self._shards.first_keys(epoch) if has_statistics else ()
-        sample = [self._sample[positions].tolist() for positions in test_batches(len(self._sample) if each else 0)]
-        part = test_batches(len(self._task.test), size, rank)
+        sample = [self._sample[positions].tolist() for positions in test_batches(self._sampled_task)] if each else []
+        part = test_batches(self._task, size, rank)
         loaded = self._loader.load(chain(first, map(BatchKey, chain(sample, part))))
         inputs = self._shards.first_inputs(epoch, loaded) if has_statistics else ()
         uploaded = map(self._upload, loaded)
         return inputs, islice(uploaded, len(sample)), uploaded
 
     def _upload(self, batch: Batch) -> Batch:
-        return self._uploads.copy(batch[0]), self._uploads.copy(batch[1])
+        inputs, targets = batch
+        return map_tensors(self._uploads.copy, inputs), map_tensors(self._uploads.copy, targets)
 
     def _result(self, sums: Tensor, replicas: list[list[float]]) -> Evaluation:
         results = [means(self._sampled_task, own) for own in replicas]
@@ -186,61 +227,75 @@ def stacked_totals(
     """Return the sum of `batch_totals` for each replica, `[n, 3]`; with `is_batched`, several are computed at once."""
     device = stack.buffers[0].device
     sums = torch.zeros(stack.n, 3, dtype=torch.float64, device=device)
-    length = 0 if is_batched else 1
-    for inputs, targets in batches:
+    length = 0 if is_batched and stack.n > 1 else 1
+    template = stack.template()
+    for inputs, given in batches:
+        targets = targets_of(inputs, given)
         length = length or chunk_length(stack, inputs)
         for start in check.over(range(0, stack.n, length)):
             rows = slice(start, start + length)
-            with autocast(device, precision):
-                sums[rows] += totals_of_rows(task, outputs_of(stack, rows, inputs, precision), targets).to(device)
+            if length > 1 and (outputs := batched_outputs(stack, rows, inputs)) is not None:
+                sums[rows] += totals_of_rows(task, outputs, targets).to(device)
+                continue
+            for index in range(stack.n)[rows]:
+                with stack.use(index, template) as model, autocast(device, precision):
+                    own = widened(call_model(model, model, inputs), precision)
+                    sums[index] += batch_totals(task, own, targets).to(device)
     return sums.cpu()
 
 
-def chunk_length(stack: Stack, inputs: Tensor) -> int:
-    """Return how many replicas are evaluated together: more of a model whose modules return few numbers."""
-    sizes = [inputs.numel()]
+def chunk_length(stack: Stack, inputs: Any) -> int:
+    """Return how many replicas are evaluated together: more of a model whose modules return few numbers.
+
+    This is 1 if the model changes its attributes, or if `vmap` does not give a replica the outputs that it has alone.
+    """
+    tensors = tensors_of(inputs)
+    sizes = [tensor.numel() for tensor in tensors]
 
     def count(_: nn.Module, __: Any, output: Any) -> None:
         sizes.append(output.numel() if isinstance(output, Tensor) else CHUNK_NUMBERS)
 
-    with contextlib.ExitStack() as hooks:
+    with stack.preserved(), contextlib.ExitStack() as hooks:
         # A module of TorchScript takes no hooks.
         if any(isinstance(module, torch.jit.ScriptModule) for module in stack.model.modules()):
             sizes.append(CHUNK_NUMBERS)
         else:
             for module in stack.model.modules():
                 hooks.enter_context(module.register_forward_hook(count))
-            stack.call(stack.point(0), stack.module_buffers_of(0), inputs)
-    least = max(1, CHUNK_SAMPLES // len(inputs))
+        with stack.use(0) as model:
+            alone = call_model(model, model, inputs)
+        hooks.close()
+        if any(stack.changes) or not isinstance(alone, Tensor) or not tensors:
+            return 1
+    with stack.preserved():
+        stack.has_lost_assignment = False
+        together = batched_outputs(stack, slice(0, 1), inputs)
+    if together is None or stack.has_lost_assignment or not is_close(together[0], alone):
+        return 1
+    least = max(1, CHUNK_SAMPLES // max(1, count_samples(tensors[0])))
     # What a model computes outside of modules is not counted, hence the upper limit.
     return min(max(least, CHUNK_NUMBERS // sum(sizes)), 8 * least)
 
 
-def outputs_of(stack: Stack, rows: slice, inputs: Tensor, precision: str) -> Iterable[Any]:
-    """Return the outputs of some replicas; one by one where they are no single tensor, or vmap refuses the model."""
+def is_close(first: Tensor, second: Tensor, tolerance: float = 1e-4) -> bool:
+    """Return whether two results differ by no more than rounding, relative to their largest value."""
+    size = float(second.abs().nan_to_num(0, 0, 0).max()) if second.numel() else 0.0
+    return first.shape == second.shape and torch.allclose(first, second, rtol=0, atol=tolerance * size, equal_nan=True)
+
+
+def batched_outputs(stack: Stack, rows: slice, inputs: Any) -> Tensor | None:
+    """Return the outputs of some replicas, or None if they are no single tensor or `vmap` refuses the model."""
     with contextlib.suppress(RuntimeError, TypeError, ValueError):
-        if rows.stop - rows.start > 1 and isinstance(outputs := stack.outputs(rows, inputs), Tensor):
+        if isinstance(outputs := stack.outputs(rows, inputs), Tensor):
             return outputs
-    single = (stack.call(stack.point(i), stack.module_buffers_of(i), inputs) for i in range(stack.n)[rows])
-    return (widened(outputs, precision) for outputs in single)
+    return None
 
 
-def totals_of_rows(task: Task, outputs: Iterable[Any], targets: Tensor) -> Tensor:
+def totals_of_rows(task: Task, outputs: Tensor, targets: Any) -> Tensor:
     """Return `batch_totals` of several replicas; one by one where they are few, or vmap refuses loss or metric."""
-    if isinstance(outputs, Tensor) and len(outputs) > CHUNK_SAMPLES // BATCH_SIZE:
+    if len(outputs) > CHUNK_SAMPLES // BATCH_SIZE:
         with contextlib.suppress(RuntimeError, TypeError, ValueError):
             losses, scores = vmap(lambda own: (task.loss(own, targets), task.metric.per_sample(own, targets)))(outputs)
-            counts = torch.full((len(outputs),), len(targets), dtype=torch.float64, device=losses.device)
+            counts = torch.full((len(outputs),), count_samples(targets), dtype=torch.float64, device=losses.device)
             return torch.stack([losses.flatten() * counts, scores.double().flatten(1).sum(1), counts], 1)
     return torch.stack([batch_totals(task, output, targets) for output in outputs])
-
-
-def averaged_model(stack: Stack, inputs: Iterable[Iterable[Tensor]]) -> nn.Module:
-    """Return the mean of the replicas, with BatchNorm's statistics recomputed from the data of all."""
-    model = stack.averaged()
-    if layers := batch_norm.layers(model):
-        moments = [batch_norm.moments(model, layers, batches) for batches in inputs]
-        by_layer = zip(*(sums for _, sums in moments), strict=True)
-        sums = [torch.stack(list(replicas)).sum(dim=0) for replicas in by_layer]
-        batch_norm.assign(layers, sum(count for count, _ in moments), sums)
-    return model

@@ -7,28 +7,38 @@ both runs use the same one. All others start anew.
 from __future__ import annotations
 
 import copy
+import dataclasses
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
-from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
-from hvd_gossip.mixing.dtypes import is_inexact
-from hvd_gossip.sim import Stack
+from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.computation import store_channels_last
+from hvd_gossip.train.backends.stored_mean import OptimizerState, read_mean
+from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
-from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_files
+from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_manifest
 
-__all__ = ["install_optimizer_state", "load", "mean_optimizer_state", "newest"]
+__all__ = ["InitialState", "first_model", "install_optimizer_state", "load", "newest"]
 
-OptimizerState = dict[str, dict[str, Tensor]]
-"""The tensors of an optimizer's state by name, for each parameter by name."""
+
+class InitialState(NamedTuple):
+    """What a run takes over besides the tensors of its model.
+
+    Attributes:
+        optimizer: the mean state of the optimizers. It is empty if the other run had another kind.
+        attributes: with `keep_epochs`, the Python attributes that the first replica has changed.
+    """
+
+    optimizer: OptimizerState
+    attributes: dict[str, Any]
 
 
 def newest(run: Path) -> tuple[Position, Path]:
@@ -74,33 +84,39 @@ def check_epochs_left(config: TrainConfig, done: int) -> None:
         )
 
 
+def is_needed(config: TrainConfig) -> bool:
+    """Return whether a run has to read the one that it starts from, which may have been deleted since."""
+    if not config.init_from:
+        return False
+    own = complete_checkpoints(Path(config.run or "") / "checkpoints")
+    # Before format 3, a simulation did not save its frozen parameters.
+    return not own or read_manifest(own[-1][1])["format"] < 3
+
+
 @torch.no_grad()
-def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
+def load(model: nn.Module, config: TrainConfig, task: Task) -> InitialState:
     """Make a model the mean of all replicas of a run: `x <- (1/n) sum_i x_i`, BatchNorm's statistics included.
 
-    Counters are those of the first replica.
+    Counters are those of the first replica. Without `init_from`, or if the run is resumed, nothing is loaded.
 
     Args:
         model: of the new run; tensors that the other run lacks, or has in another shape, stay as they are.
         config: of the new run; `init_from` is the folder of the other one, on ranks or simulated.
-
-    Returns:
-        The mean state of the optimizers, by parameter; nothing where the other run had another optimizer.
+        task: of the new run.
 
     Raises:
         ValueError: there is no checkpoint, it is damaged, most of the model is another one, or no epoch is left to
             train.
     """
+    if not is_needed(config):
+        return InitialState({}, {})
     run = Path(config.init_from or "").expanduser()
-    (position, place), own = newest(run), model.state_dict()
+    position, place = newest(run)
     check_epochs_left(config, position.epoch)
-    saved = run_folder.read_config(run / run_folder.CONFIG) if (run / run_folder.CONFIG).exists() else {}
-    other = build_other(model, saved, config)
-    if saved.get("channels_last") or config.channels_last:
-        # A simulation stores flat buffers, in which the order of the values follows the memory format.
-        other = store_channels_last(copy.deepcopy(other), bool(saved.get("channels_last")))
-    means, state = mean_tensors(other, place)
-    kept = {name: value.to(own[name].dtype) for name, value in means.items() if fits(value, own.get(name))}
+    other = run_folder.read_options(run) if (run / run_folder.CONFIG).exists() else None
+    mean = read_mean(place, lambda: stand_in(model, config, task, other))
+    own = model.state_dict()
+    kept = {name: value for name, value in mean.model.items() if name in own and fits(value, own[name])}
     new = [name for name in own if name not in kept]
     if 2 * len(new) > len(own):
         raise ValueError(
@@ -110,95 +126,43 @@ def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
         warnings.warn(
             f"{run} has no {', '.join(new)} of the same shape, so these tensors are newly initialized.", stacklevel=2
         )
-    model.load_state_dict({**own, **kept})
-    is_same_kind = saved.get("optimizer", {}).get("name") == (config.optimizer.name or "sgd")
-    return {name: values for name, values in state.items() if name in kept} if is_same_kind else {}
+    own.update(kept)
+    model.load_state_dict(own)
+    is_same_kind = other is not None and other.optimizer.name == (config.optimizer.name or "sgd")
+    if is_same_kind and mean.optimizer is None:
+        warnings.warn(f"{run} does not name the parameters of its optimizer, whose state starts anew.", stacklevel=2)
+    moments = {name: values for name, values in (mean.optimizer or {}).items() if is_same_kind and name in kept}
+    # Tensors have been averaged above.
+    attributes = {path: value for path, value in mean.attributes.items() if not path.endswith("._buffers")}
+    attributes = {path: value for path, value in attributes.items() if "._parameters" not in path}
+    return InitialState(moments, attributes if config.keep_epochs and not new else {})
 
 
-def fits(value: Tensor, own: Tensor | None) -> bool:
-    """Return whether a tensor can take the place of one of the model."""
-    return own is not None and own.shape == value.shape
+def fits(value: Any, own: Any) -> bool:
+    """Return whether an entry of a `state_dict` can take the place of the model's own."""
+    return getattr(value, "shape", None) == getattr(own, "shape", None)
 
 
-def build_other(model: nn.Module, saved: Mapping[str, Any], config: TrainConfig) -> nn.Module:
-    """Return a model of the kind that the other run has trained; a user's own task must be that of the new run."""
-    name, kind = saved.get("task", config.task), saved.get("model", config.model)
-    if (name, kind) == (config.task, config.model) or name not in tasks.TASKS:
-        return model
-    data = saved.get("data", {})
-    return copy.deepcopy(tasks.load(name, data.get("folder"), **folder_options(data)).models[kind]())
+def stand_in(model: nn.Module, config: TrainConfig, task: Task, other: TrainConfig | None) -> nn.Module:
+    """Return the model that another run began with. A task file is run only if it is that of the new run."""
+    if other is None:
+        return copy.deepcopy(model)
+    if other.task != config.task and other.task in tasks.TASKS:
+        task = tasks.load(other.task, other.data.folder, **folder_options(vars(other.data)))
+        return first_model(other, task)
+    kind = other.model if other.model in task.models else config.model
+    return first_model(dataclasses.replace(other, task=config.task, model=kind), task)
 
 
-def mean_tensors(model: nn.Module, place: Path) -> tuple[dict[str, Tensor], OptimizerState]:
-    """Return the mean of all replicas in a checkpoint, and that of their optimizers' state."""
-    first: dict[str, Tensor] = {}
-    means: dict[str, ReplicaMean] = {}
-
-    def add_replicas() -> Iterator[dict[str, Any]]:
-        """Yield the states of the optimizers one by one, since those of a large job do not fit in memory together."""
-        for state, optimizers in replicas(model, place):
-            if not first:
-                first.update(state)
-                means.update({name: ReplicaMean(value) for name, value in state.items() if is_inexact(value)})
-            for name, mean in means.items():
-                mean.add(state[name])
-            yield from optimizers
-
-    optimizer_state = mean_optimizer_state(model, add_replicas())
-    return first | {name: mean.result() for name, mean in means.items()}, optimizer_state
-
-
-def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tensor], list[dict[str, Any]]]]:
-    """Yield the tensors of each replica in a checkpoint, with the states of optimizers that are read along."""
-    for state in read_files(place):
-        saved: dict[str, Any] = state["replicas"]
-        if "model" in saved:
-            yield saved["model"], [saved["optimizer"]]
-            continue
-        stacked = saved["events"]["simulator"] if "events" in saved else saved["simulator"]
-        stack = Stack(model, len(stacked["parameters"][0]))
-        stack.load_state_dict(stacked)
-        for index in range(stack.n):
-            yield stack.replica(index).state_dict(), [] if index else stacked["optimizers"]
-
-
-def mean_optimizer_state(model: nn.Module, states: Iterable[Mapping[str, Any]]) -> OptimizerState:
-    """Return the mean state of the optimizers of all replicas, by the rule of `is_averaged`.
-
-    Args:
-        model: names the parameters, in the order of the optimizers.
-        states: what `state_dict` of each optimizer has returned; one may serve several replicas, `[rows, *shape]`.
-    """
-    named = list(model.named_parameters())
-    result: OptimizerState = {}
-    means: dict[tuple[str, str], ReplicaMean] = {}
-    is_other_model = False
-    for state in states:
-        # The optimizer of a rank holds frozen parameters too, that of the simulator does not.
-        has_all = sum(len(group["params"]) for group in state["param_groups"]) == len(named)
-        parameters = [(name, value.shape) for name, value in named if has_all or value.requires_grad]
-        for index, entries in state["state"].items():
-            if index >= len(parameters):
-                is_other_model = True
-                break
-            name, shape = parameters[index]
-            for key, value in entries.items():
-                for row in rows_of(value, shape):
-                    result.setdefault(name, {}).setdefault(key, row)
-                    if is_averaged(key, row, shape):
-                        if (name, key) not in means:
-                            means[name, key] = ReplicaMean(row)
-                        means[name, key].add(row)
-    for (name, key), mean in means.items():
-        result[name][key] = mean.result()
-    return {} if is_other_model else result
-
-
-def rows_of(value: Any, shape: torch.Size) -> Sequence[Tensor]:
-    """Return the tensor of each replica in an entry of the state of a parameter with this shape."""
-    if not isinstance(value, Tensor):
-        return []
-    return value.unbind() if value.dim() > len(shape) else [value]
+def first_model(config: TrainConfig, task: Task) -> nn.Module:
+    """Return the model that a stored run began with, which has its frozen parameters and its memory format."""
+    with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
+        # The run has given them itself.
+        warnings.simplefilter("ignore", UserWarning)
+        model, _ = model_of(config, task, torch.device("cpu"), seeds_python=False)
+        if not all(parameter.requires_grad for parameter in model.parameters()):
+            load(model, dataclasses.replace(config, keep_epochs=False), task)
+    return store_channels_last(model) if config.channels_last else model
 
 
 def install_optimizer_state(

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import multiprocessing
-import random
-import shutil
 import sys
-import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,8 +16,12 @@ from torch.utils.data import DataLoader
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.datasets import fetch_augmented
-from hvd_gossip.train.backends.batch_buffers import BatchBuffers
+from hvd_gossip.tasks.user_task import may_draw_numbers
+from hvd_gossip.train.backends.batch_buffers import BatchBuffers, Delivery, free_shared_memory
 from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
+from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils.seeding import Purpose, Seeds, combine, seeded
+from hvd_gossip.utils.socket_folder import choose_socket_folder
 
 __all__ = [
     "Batch",
@@ -35,11 +35,11 @@ __all__ = [
     "raise_if_error",
 ]
 
-Batch = tuple[Tensor, Tensor]
+Batch = tuple[Any, Any]
+"""Inputs and targets, as `hvd_gossip.tasks.datasets.fetch` returns them."""
 
 MAX_PREFETCHED = 64
 """Batches of a simulation that are read ahead."""
-SHARED_MEMORY = "/dev/shm"
 WORKER_BYTES = 256 << 20
 """Shared memory for the batches of a worker. A test batch of ImageNet has 77 MB, and containers may have only 64."""
 
@@ -64,25 +64,38 @@ class BatchReader:
         seed: with its key, determines the random numbers of a training batch. With None, batches are not seeded, and
             the caller augments them.
         channels_last: the memory format of images.
+        seeds: for what the datasets of a task file draw in all other cases.
     """
 
-    def __init__(self, task: Task, seed: int | None = None, channels_last: bool = False) -> None:
+    def __init__(
+        self, task: Task, seed: int | None = None, channels_last: bool = False, seeds: Seeds | None = None
+    ) -> None:
         # A worker imports a task file when it unpickles the samples, so they have to come before `augment`.
         self._train = task.train
         self._test = task.test
         self._augment = None if seed is None else task.augment
         self._seed = seed
+        self._seeds = seeds if seeds and any(map(may_draw_numbers, (task.train, task.test))) else Seeds()
         self._format = torch.channels_last if channels_last else torch.contiguous_format
+
+    @classmethod
+    def of(cls, setup: Setup, channels_last: bool) -> BatchReader:
+        """Return the reader of a run."""
+        seed = setup.config.seed if setup.task.recipe.seed_batches else None
+        return cls(setup.task, seed, channels_last, setup.seeds)
 
     def read(self, key: BatchKey) -> Batch:
         """Return a batch."""
+        # A seed does not depend on who reads the batch: a worker, a resumed run, or the heir of a dead rank.
         if key.epoch is None:
-            inputs, targets = self._test.__getitems__(key.indices)
+            with self._seeds.use(Purpose.TEST, *key.indices):
+                inputs, targets = self._test.__getitems__(key.indices)
             return in_format(inputs, self._format) if self._format == torch.channels_last else inputs, targets
         if self._seed is None:
-            return self._train.__getitems__(key.indices)
-        # The seed does not depend on who reads the batch: a worker, a resumed run, or the heir of a dead rank.
-        with seeded(zlib.crc32(np.array([self._seed, key.epoch, *key.indices], "<i8").data)):
+            with self._seeds.use(key.epoch, *key.indices):
+                return self._train.__getitems__(key.indices)
+        seed = combine(self._seed, key.epoch, *key.indices)
+        with seeded(seed, for_numpy=np.random.PCG64(seed)):
             inputs, targets = fetch_augmented(self._train, key.indices, self._augment, torch.default_generator)
         return in_format(inputs, self._format), targets
 
@@ -97,11 +110,14 @@ class BatchReader:
 class TrainingSet:
     """A `BatchReader` as the dataset of a `BalancedLoader`, which asks for indices only.
 
+    The last global batch may have fewer than `minimum` samples. Repeating them does not change their mean.
+
     Attributes:
         epoch: a tensor, because PyTorch shares its memory with the workers.
     """
 
-    def __init__(self, reader: BatchReader, length: int) -> None:
+    def __init__(self, reader: BatchReader, length: int, minimum: int) -> None:
+        self._minimum = minimum
         self._reader = reader
         self._length = length
         self.epoch = torch.tensor(0)
@@ -110,7 +126,7 @@ class TrainingSet:
         return self._length
 
     def __getitems__(self, indices: list[int]) -> Batch | SampleError:
-        return self._reader[BatchKey(indices, int(self.epoch))]
+        return self._reader[BatchKey(indices * -(-self._minimum // len(indices)), int(self.epoch))]
 
 
 def in_format(inputs: Any, memory_format: torch.memory_format) -> Any:
@@ -119,30 +135,11 @@ def in_format(inputs: Any, memory_format: torch.memory_format) -> Any:
     return inputs.contiguous(memory_format=memory_format) if are_images else inputs
 
 
-@contextlib.contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Seed the global generators that datasets use, and restore them afterwards."""
-    torch_state = torch.get_rng_state()
-    python_state = random.getstate()
-    # Swapping the generator is faster than copying its state. NumPy's type stubs do not export these functions.
-    numpy_random: Any = np.random
-    numpy_generator = numpy_random.get_bit_generator()
-    torch.default_generator.manual_seed(seed)
-    random.seed(seed)
-    numpy_random.set_bit_generator(np.random.PCG64(seed))
-    try:
-        yield
-    finally:
-        torch.set_rng_state(torch_state)
-        random.setstate(python_state)
-        numpy_random.set_bit_generator(numpy_generator)
-
-
-def raise_if_error(batch: Batch | SampleError) -> Batch:
+def raise_if_error(batch: Batch | Delivery | SampleError) -> Batch:
     """Return an item of a `BatchReader`, or raise it if it is an error."""
     if isinstance(batch, SampleError):
         raise batch
-    inputs, targets = batch
+    inputs, targets = batch.batch if isinstance(batch, Delivery) else batch
     return inputs, targets
 
 
@@ -173,8 +170,17 @@ class Loader:
             dataset: Any = reader
             ahead = max(2, min(replicas, MAX_PREFETCHED) // self.workers)
             self._loader = DataLoader(dataset, batch_size=None, sampler=self._keys, prefetch_factor=ahead, **options)
-            # The workers start now, and not within the time of the first epoch.
+            self._start_workers()
+
+    def _start_workers(self) -> None:
+        """Start the workers now, and not within the time of the first epoch."""
+        try:
             iter(self._loader)
+        except (OSError, RuntimeError) as error:
+            raise ValueError(
+                f"The data loader workers cannot start ({' '.join(str(error).split())}). They get the tensors of the "
+                "datasets through shared memory. Enlarge /dev/shm, or use --data.workers 0."
+            ) from error
 
     def load(self, keys: Iterable[BatchKey]) -> Iterator[Batch]:
         """Return the batches of these keys. The result of the previous call must not be used any more."""
@@ -195,6 +201,7 @@ def loader_options(workers: int, seed: int, rank: int, is_for_gpu: bool = False)
     if workers:
         # Otherwise each worker imports PyTorch by itself, which takes seconds.
         multiprocessing.set_forkserver_preload(["__main__", __name__])
+        choose_socket_folder()
         start_shielded_server()
     return {
         "num_workers": workers,
@@ -214,10 +221,7 @@ def fit_workers(useful: int, spare_cores: int, local_size: int) -> int:
     if not is_command():
         # Workers import the main script again, which would start another run unless the script expects that.
         return 0
-    try:
-        room = shutil.disk_usage(SHARED_MEMORY).free // (local_size * WORKER_BYTES)
-    except OSError:
-        return 0
+    room = free_shared_memory() // (local_size * WORKER_BYTES)
     return max(0, min(useful, spare_cores, room))
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -17,8 +17,10 @@ from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.metrics.probe import Probe
-from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
-from hvd_gossip.sim.random_streams import seed_of
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, is_inexact
+from hvd_gossip.sim.random_streams import python_numbers, seed_of
+from hvd_gossip.tasks import is_user_task
+from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.averaging import copy_mean
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
@@ -32,6 +34,9 @@ from hvd_gossip.train.recipe import build_optimizer
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.model_state import Snapshot, apply
+from hvd_gossip.utils.saved_state import check_same_tensors, decode_changes, encode_changes
+from hvd_gossip.utils.seeding import Purpose
 
 __all__ = ["MPIBackend"]
 
@@ -77,6 +82,9 @@ class MPIBackend(Backend):
         devices.share_cores(ranks.local_size)
         super().__init__(setup, ranks, device, 1, count_own_cores(ranks), take)
         self._scaler = self._new_scaler()
+        self._batch_norms = batch_norm.layers(self.model) if self.skips_overflows else []
+        # Checkpoints hold how the model differs from a new one, apart from its `state_dict`.
+        self._new_model = Snapshot(self.model, self.model.state_dict(keep_vars=True).values(), with_structure=False)
         state = self._share_initial_model()
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
@@ -109,11 +117,15 @@ class MPIBackend(Backend):
         """Give all ranks the model of rank 0; return there the optimizer's state that was saved with it."""
         config, ranks, size = self._setup.config, self.group, self.group.size
         state = ranks.run_collectively(
-            lambda: initial_model.load(self.model, config) if config.init_from and ranks.rank == 0 else {}
+            lambda: None if ranks.rank else initial_model.load(self.model, config, self.task)
         )
         hvd.broadcast_parameters(self.model.state_dict())
+        attributes = ranks.bcast(state and state.attributes) if config.keep_epochs else {}
         # Rank 0 may have died with what it had loaded.
-        return state if ranks.size == size else self._share_initial_model()
+        if ranks.size < size:
+            return self._share_initial_model()
+        ranks.run_collectively(lambda: apply(decode_changes(attributes, self._new_model, self._device)))
+        return state.optimizer if state else {}
 
     def _new_scaler(self) -> torch.amp.GradScaler:
         scaler = torch.amp.GradScaler(self._device.type, enabled=self.computation.precision == "fp16")
@@ -202,17 +214,37 @@ class MPIBackend(Backend):
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batch."""
-        loss = partial(self.computation.plain_loss, self.model, *self._batch) if self._batch else None
-        return hvd.probe(self.model, loss, rate)
+        batch = self._batch
+
+        def loss() -> Tensor:
+            assert batch is not None
+            with self._python_numbers():
+                return self.computation.plain_loss(self.model, *batch)
+
+        return hvd.probe(self.model, loss if batch else None, rate)
+
+    def _python_numbers(self) -> AbstractContextManager[None]:
+        """Return the context in which a user's model draws from NumPy and `random` in this step."""
+        config = self._setup.config
+        if not is_user_task(config.task):
+            return nullcontext()
+        return python_numbers(config.seed, self._number, self.optimizer.gossip.step_count)
 
     def step(self) -> None:
         """Take one step; without a batch of its own a replica takes part in the average all the same."""
         if self._number in self._failures.get(self.optimizer.gossip.step_count, ()):
             os.kill(os.getpid(), signal.SIGKILL)
         if self._batch is not None:
-            loss = self.computation.loss(self.model, *self._batch)
-            weighted = loss if self._weight == 1 else loss * self._weight
-            self._scaler.scale(weighted).backward()
+            statistics = [tensor for norm in self._batch_norms for tensor in batch_norm.statistics_of(norm)[:2]]
+            before = torch.cat(statistics) if statistics else None
+            with self._python_numbers():
+                loss = self.computation.loss(self.model, *self._batch)
+                weighted = loss if self._weight == 1 else loss * self._weight
+                self._scaler.scale(weighted).backward()
+            # The scaler skips a step that overflows, but BatchNorm would keep its infinities for good.
+            if before is not None and not loss.isfinite():
+                for tensor, values in zip(statistics, before.split(list(map(len, statistics))), strict=True):
+                    tensor.copy_(values)
             self._losses.append(loss.detach())
         if self._scaler.is_enabled() or self._setup.config.optimizer.clip_norm:
             self._unscale_clip_and_step()
@@ -268,18 +300,44 @@ class MPIBackend(Backend):
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
         return self._evaluator.of_ranks(self.model, self.group, epoch, each, check)
 
-    def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
-        """Make this replica the mean of all; return it, and its totals over the test set."""
-        hvd.merge(self.model, next(self._shards.all_inputs(epoch)))
+    @contextmanager
+    def _merged(self, epoch: int, check: StopCheck) -> Iterator[Tensor]:
+        """Make this replica the mean of all, and yield its totals over the test set."""
         ranks = self.group
-        own = self._evaluator.totals(self.model, ranks.size, ranks.rank)
-        return self.model, allreduce.sum_(ranks, own)
+        self.model.eval()
+        with check.sharing_errors():
+            inputs = ((batch,) for batch in check.over(next(self._shards.all_inputs(epoch))))
+            with self._setup.seeds.use(Purpose.CALIBRATION, ranks.rank, epoch):
+                hvd.merge(self.model, inputs)
+        # The score has to be that of the saved model, which has the counters of rank 0.
+        entries = self.model.state_dict().items()
+        hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})
+        size = 0
+        # The part of a rank that dies meanwhile would be missing.
+        while size != ranks.size:
+            size = ranks.size
+            sums = allreduce.sum_(ranks, self._evaluator.totals(self.model, size, ranks.rank))
+        yield sums
+
+    def _has_changed_attributes(self) -> bool:
+        return bool(self._attributes())
+
+    def _attributes(self) -> dict[str, Any]:
+        """Return the Python attributes and buffers that the model of a task file has assigned or changed."""
+        if not is_user_task(self._setup.config.task):
+            return {}
+        return encode_changes(self._new_model.changes(), self._new_model)
+
+    def _parameter_shapes(self) -> dict[str, tuple[int, ...]]:
+        return {name: tuple(parameter.shape) for name, parameter in self.model.named_parameters()}
 
     def state_dict(self) -> dict[str, Any]:
         """Return model, optimizer and random numbers."""
         on_cuda = self._device.type == "cuda"
         return {
             "model": self.model.state_dict(),
+            "parameters": self._parameter_shapes(),
+            "attributes": self._attributes(),
             "optimizer": self.optimizer.state_dict(),
             "random": torch.get_rng_state(),
             "cuda_random": torch.cuda.get_rng_state(self._device) if on_cuda else None,
@@ -288,8 +346,16 @@ class MPIBackend(Backend):
             **super().state_dict(),
         }
 
+    def check_state(self, state_dict: dict[str, Any]) -> None:
+        """Give the model its saved attributes, which may resize buffers, and check that the tensors fit."""
+        if "parameters" in state_dict:
+            check_same_tensors(state_dict["parameters"], self._parameter_shapes())
+        apply(decode_changes(state_dict.get("attributes", {}), self._new_model, self._device))
+        states = (state_dict["model"], self.model.state_dict())
+        check_same_tensors(*({name: getattr(state[name], "shape", ()) for name in sorted(state)} for state in states))
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue bit for bit where `state_dict` was taken."""
+        """Continue bit for bit where `state_dict` was taken, after `check_state`."""
         self.model.load_state_dict(state_dict["model"])
         self.optimizer.load_state_dict(state_dict["optimizer"])
         torch.set_rng_state(state_dict["random"])

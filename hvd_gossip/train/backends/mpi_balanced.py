@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import torch
-
 from hvd_gossip.balance.loader import BalancedLoader
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.train.backends.loading import Batch, TrainingSet, raise_if_error
@@ -21,13 +19,13 @@ class BalancedMPIBackend(MPIBackend):
         config = setup.config
         batch_size = config.data.batch_size
         assert batch_size is not None
-        self._samples = TrainingSet(self.loader.reader, len(self._task.train))
+        self._samples = TrainingSet(self.loader.reader, len(self.task.train), self.task.min_batch_size)
         self._balanced = BalancedLoader(
             self._samples,
             batch_size,
             shuffle=True,
             seed=config.seed,
-            min_batch_size=self._task.min_batch_size,
+            min_batch_size=self.task.min_batch_size,
             **self.loader.options,
         )
         self.steps_per_epoch = self._epoch_steps = len(self._balanced)
@@ -44,17 +42,14 @@ class BalancedMPIBackend(MPIBackend):
 
     def _next_batch(self) -> Batch | None:
         with self._shards.waiting():
-            return self._shards.prepare(self._next_share(), 0)
+            batch = self._next_share()
+            return self._shards.prepare(batch, 0, self._epoch, self._shards.taken)
 
     def _next_share(self) -> Batch:
-        inputs, targets = raise_if_error(next(self._batches))
+        batch = raise_if_error(next(self._batches))
         self._shards.taken += 1
         self._weight = self._balanced.weight
-        # The last global batch may be too small even for one rank. Repeating it does not change its mean.
-        if (copies := -(-self._task.min_batch_size // len(inputs))) > 1:
-            inputs = torch.cat([inputs] * copies)
-            targets = torch.cat([targets] * copies)
-        return inputs, targets
+        return batch
 
     def details(self) -> dict[str, object]:
         """Also return the batch size of each rank at the end of the epoch."""

@@ -6,16 +6,19 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from itertools import chain, cycle, islice, repeat, zip_longest
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.tasks.datasets import augmented
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.batches import map_tensors
+from hvd_gossip.utils.seeding import Purpose
 
 __all__ = ["Shards"]
 
@@ -58,6 +61,7 @@ class Shards:
         self._take = take
         self._is_exact = setup.algorithm.asynchronous
         self._augment = None if setup.task.recipe.seed_batches else setup.task.augment
+        self._seeds = setup.seeds
         self._seconds = 0.0
         self.prefetched: deque[list[int]] = deque()
         self.taken = 0
@@ -120,7 +124,9 @@ class Shards:
         """Return the next batch of each replica, or None for one that has none left."""
         self.taken += 1
         with self.waiting():
-            return [self.prepare(self._next(batches), row) for row, batches in enumerate(self._own)]
+            return [
+                self.prepare(self._next(batches), row, self._epoch, self.taken) for row, batches in enumerate(self._own)
+            ]
 
     def _next(self, batches: Batches) -> Batch | None:
         if self._positions[batches.rank] == len(batches) + len(self._dealt[batches.rank]):
@@ -131,15 +137,20 @@ class Shards:
             self.prefetched.popleft()
         return batch
 
-    def prepare(self, batch: Batch | None, row: int) -> Batch | None:
-        """Return a batch of the loader as the model of a replica sees it in training."""
+    def prepare(self, batch: Batch | None, row: int, epoch: int, step: int) -> Batch | None:
+        """Return a batch of the loader as the model of a replica sees it in one step of an epoch."""
         if batch is None:
             return None
-        return self._inputs(batch, self.generators[row]), self._uploads.copy(batch[1])
+        inputs = self._inputs(batch, self.generators[row], self.batches[row].rank, epoch, step)
+        return inputs, map_tensors(self._uploads.copy, batch[1])
 
-    def _inputs(self, batch: Batch, generator: torch.Generator) -> Tensor:
-        inputs = batch[0] if self._augment is None else self._augment(batch[0], generator)
-        return self._uploads.copy(inputs)
+    def _inputs(self, batch: Batch, generator: torch.Generator, *position: int) -> Any:
+        inputs = batch[0]
+        if self._augment is not None:
+            # Many transforms ignore the generator that they are given.
+            with self._seeds.use(Purpose.AUGMENTATION, *position):
+                inputs = augmented(inputs, self._augment, generator)
+        return map_tensors(self._uploads.copy, inputs)
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
@@ -183,24 +194,28 @@ class Shards:
         self._restart_loader()
         return max(map(len, parts.values()))
 
-    def all_inputs(self, epoch: int) -> Iterator[Iterator[Tensor]]:
+    def all_inputs(self, epoch: int) -> Iterator[Iterator[Any]]:
         """Yield the inputs of a whole epoch, replica by replica."""
         # After a death there are more shards than replicas, until the next epoch begins.
         for batches, generator in zip(self.batches, cycle(self.generators)):
             loaded = self._loader.load(map(BatchKey, batches.epoch(epoch), repeat(epoch)))
-            yield map(partial(self._inputs, generator=generator), loaded)
+            yield self._inputs_of(loaded, generator, batches.rank, epoch)
 
     def first_keys(self, epoch: int) -> Iterator[BatchKey]:
         """Yield the first batches of an epoch, replica by replica, for BatchNorm's statistics in an evaluation."""
         for batches in self.batches:
             yield from map(BatchKey, batches.epoch(epoch), repeat(epoch, self._count_first(batches)))
 
-    def first_inputs(self, epoch: int, loaded: Iterator[Batch]) -> Iterator[list[Tensor]]:
+    def first_inputs(self, epoch: int, loaded: Iterator[Batch]) -> Iterator[list[Any]]:
         """Yield the inputs of each replica, from batches that begin with those of `first_keys`."""
         for batches in self.batches:
             # Training has a generator of its own, which an evaluation must not advance.
             generator = torch.Generator().manual_seed(self._seed + 3_000_017 * (batches.rank + 1) + epoch)
-            yield [self._inputs(batch, generator) for batch in islice(loaded, self._count_first(batches))]
+            yield list(self._inputs_of(islice(loaded, self._count_first(batches)), generator, batches.rank, epoch))
+
+    def _inputs_of(self, loaded: Iterable[Batch], generator: torch.Generator, rank: int, epoch: int) -> Iterator[Any]:
+        for step, batch in enumerate(loaded, start=1):
+            yield self._inputs(batch, generator, rank, epoch, step)
 
     def _count_first(self, batches: Batches) -> int:
         return min(len(batches), -(-CALIBRATION_SAMPLES // (self.size * batches.batch_size)))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
@@ -25,10 +27,9 @@ from hvd_gossip.sim.simulator import build_mixer
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.clocks import attach_clock
-from hvd_gossip.train.backends.evaluation import averaged_model
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.step_losses import StepLosses
-from hvd_gossip.train.backends.task_model import choose_chunk
+from hvd_gossip.train.backends.task_model import check_simulated_model
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.norms import NormRecorder, as_dense
@@ -58,7 +59,10 @@ class SimulatedBackend(Backend):
         super().__init__(setup, SingleProcess(), devices.choose(config.device, 0, 1), n, usable_cores())
         self.device_text, self._numbers = devices.describe(self._device, 1), list(range(n))
         is_uneven = min(self._shards.lengths) < self.steps_per_epoch
-        state = initial_model.load(self.model, config) if config.init_from else {}
+        state = initial_model.load(self.model, config, self.task)
+        obstacle = check_simulated_model(self.model, self._setup, self._device)
+        # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
+        may_differ = bool(obstacle) and not (setup.predates_seeding or setup.algorithm.capabilities.averages_state)
         self.sim = Simulator(
             self.model,
             n,
@@ -68,17 +72,18 @@ class SimulatedBackend(Backend):
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES.get(config.compression),
             group_size=None if config.group_size is None else int(config.group_size),
-            chunk=choose_chunk(self.model, setup, self._device) if self.computation.is_plain else 1,
-            uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
+            chunk=None if self.computation.is_plain and not obstacle else 1,
+            uneven=is_uneven or may_differ or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
             clip_norm=config.optimizer.clip_norm or None,
         )
+        self.sim.stack.load_changes([state.attributes] * n)
         if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)
         self.optimizer, self.stepper = self.sim.optimizer, self.sim
         for optimizer, parameters in zip(self.sim.optimizers.all, self.sim.optimizers.parameters, strict=True):
             initial_model.install_optimizer_state(
-                optimizer, zip(self.sim.stack.parameters, parameters, strict=True), state
+                optimizer, zip(self.sim.stack.parameters, parameters, strict=True), state.optimizer
             )
         measure = partial(measure_norms, self.sim)
         self.norms = NormRecorder(list(self.sim.stack.parameters), measure, config.norms_every)
@@ -90,6 +95,7 @@ class SimulatedBackend(Backend):
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start all replicas' passes over their shards, or go on after so many steps of them."""
         self.sim.epoch = epoch
+        self.sim.stack.train()
         super().start_epoch(epoch, step)
 
     def load_batches(self) -> bool:
@@ -175,10 +181,19 @@ class SimulatedBackend(Backend):
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
         return self._evaluator.of_stack(self.sim.stack, epoch, each, check)
 
-    def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
-        """Return the mean of all replicas, and its totals over the test set."""
-        model = averaged_model(self.sim.stack, self._shards.all_inputs(epoch))
-        return model, self._evaluator.totals(model)
+    @contextmanager
+    def _merged(self, epoch: int, check: StopCheck) -> Iterator[Tensor]:
+        """Let the model be the mean of all replicas inside, and yield its totals over the test set."""
+        self.sim.stack.train(False)
+        with self.sim.stack.use_mean() as model:
+            yield self._evaluator.merge(model, epoch, check)
+
+    def _has_changed_attributes(self) -> bool:
+        return any(self.sim.stack.changes)
+
+    def check_state(self, state_dict: dict[str, Any]) -> None:
+        """Check that the replicas in a state have the tensors of this model."""
+        self.sim.stack.check_model(state_dict.get("events", state_dict)["simulator"])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the simulator and the random numbers of the augmentation."""

@@ -70,7 +70,7 @@ class AsynchronousSimulation(SimulatedBackend):
         if self._is_dynamic:
             # An order is drawn as a whole; the sampler asks once more than there are batches.
             numbers = cycle(range(self._count_shared_batches() + 1))
-            orders = [Batches(self._task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
+            orders = [Batches(self.task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
         self._passes = [Passes(order, self.loader.reader) for order in orders]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
         # The scheduler would warn if others take the first steps, and not the replica whose optimizer it knows.
@@ -82,16 +82,18 @@ class AsynchronousSimulation(SimulatedBackend):
         return -(-batches // self.replicas)
 
     def _count_shared_batches(self) -> int:
-        return count_batches(len(self._task.train), self._shards.batches[0].batch_size, self._task.min_batch_size)
+        return count_batches(len(self.task.train), self._shards.batches[0].batch_size, self.task.min_batch_size)
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""
         with self._shards.waiting():
-            return self._shards.prepare(self._passes[replica % len(self._passes)].next(), replica)
+            passes = self._passes[replica % len(self._passes)]
+            batch = passes.next()
+            return self._shards.prepare(batch, replica, passes.epoch, passes.position)
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Let graphs and records belong to an epoch, of which so many steps are done."""
-        self.model.train()
+        self.sim.stack.train()
         self._steps_left = self.steps_per_epoch - step
         self.sim.epoch = epoch
         if not step:

@@ -1,4 +1,4 @@
-"""The model of a run; that of a task file is tried on a batch, so that its mistakes are told before the run."""
+"""The model of a run. That of a task file is a black box, which is tried on a few samples before the run."""
 
 from __future__ import annotations
 
@@ -6,94 +6,221 @@ import contextlib
 import copy
 import dataclasses
 import warnings
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
-from hvd_gossip.tasks import Task, is_user_task
-from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks import ACCURACY, Metric, Task, is_user_task
+from hvd_gossip.tasks.base import SampleError, default_loss, labels_of, logits_of
+from hvd_gossip.tasks.datasets import augmented, is_dict_batch, targets_of
 from hvd_gossip.tasks.user_module import explained
-from hvd_gossip.torch import batch_norm
+from hvd_gossip.torch.sync_batch_norm import local_statistics
+from hvd_gossip.train.backends.computation import batch_loss
 from hvd_gossip.train.backends.device import kept_random_state
-from hvd_gossip.train.backends.evaluation import batch_totals, test_batches
+from hvd_gossip.train.backends.evaluation import batch_totals, is_close, test_batches
+from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils.batches import Arguments, call_model, count_samples, keywords_for, map_tensors
+from hvd_gossip.utils.model_state import Snapshot, preserved
+from hvd_gossip.utils.seeding import seed_python, seeded
+from hvd_gossip.utils.torch_internals import BatchNorm
 
-__all__ = ["build_model", "choose_chunk", "fit_batches", "model_of", "overlapping_parts"]
+__all__ = ["build_model", "check_simulated_model", "model_of", "new_model", "overlapping_parts", "warn_of_lost_state"]
+
+TRIAL_SAMPLES = 3
 
 
-def build_model(setup: Setup, device: torch.device) -> nn.Module:
-    """Build the model from the seed of the run.
+def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
+    """Build the model from the seed of the run, and return it with a task whose defaults are fitted to it.
 
     Raises:
         ValueError: model, samples, loss and metric of a task file do not fit each other.
     """
-    model = model_of(setup.config, setup.task, device)
+    config = setup.config
+    model, task = model_of(config, setup.task, device, seeds_python=not setup.predates_seeding)
     tables = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
-    if setup.config.optimizer.clip_norm and any(table.sparse for table in tables):
+    if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
-    return model
-
-
-def model_of(config: TrainConfig, task: Task, device: torch.device) -> nn.Module:
-    """Do `build_model` without the other parts of a run."""
-    assert config.model is not None
-    torch.manual_seed(config.seed)
-    if not is_user_task(config.task):
-        return task.models[config.model]().to(device)
-    with explained(title := f"task {config.task}, model {config.model!r}"):
-        model = task.models[config.model]()
-        if not isinstance(model, nn.Module) or not any(parameter.requires_grad for parameter in model.parameters()):
-            raise SampleError(f"expected a torch.nn.Module with trainable parameters, but got {type(model).__name__}.")
-    with kept_random_state(device):
-        try_model(model.to(device), task, device, title)
-    return model
-
-
-@torch.no_grad()
-def try_model(model: nn.Module, task: Task, device: torch.device, title: str) -> None:
-    """Evaluate the first batch of the test set; this also gives lazy modules their parameters."""
-    batch = task.test.__getitems__(next(iter(test_batches(len(task.test)))))
-    model.eval()
-    with explained(f"{title}: the model, loss or metric fails on the first test samples"):
-        inputs, targets = (tensor.to(device) for tensor in batch)
-        outputs = model(inputs)
-        if not isinstance(scores := task.metric.per_sample(outputs, targets), Tensor):
-            raise SampleError(f"the metric must return a tensor of shape [samples], but got {type(scores).__name__}.")
-        batch_totals(task, outputs, targets)
-    model.train()
-    if scores.numel() != len(targets):
-        warnings.warn(
-            f"{title}: the metric returned shape {tuple(scores.shape)} for {len(targets)} samples instead of one "
-            "number per sample. The logged value is the sum of its output divided by the number of samples.",
-            stacklevel=2,
-        )
-
-
-@torch.no_grad()
-def fit_batches(setup: Setup, model: nn.Module, device: torch.device) -> Setup:
-    """Return the parts of a run, without batches of a single sample if the model's BatchNorm refuses these.
-
-    Raises:
-        ValueError: all batches are too small.
-    """
-    task, values = setup.task, []
-    if is_user_task(setup.config.task) and (layers := batch_norm.layers(model)):
-        with kept_random_state(device), contextlib.ExitStack() as hooks:
-            for layer in layers:
-                hooks.enter_context(layer.register_forward_hook(lambda _, x, y: values.append(y[:, 0].numel())))
-            inputs, _ = task.test.__getitems__(next(iter(test_batches(len(task.test)))))
-            model.eval()(inputs.to(device))
-            model.train()
-        if len(inputs) in values:
-            task = dataclasses.replace(task, min_batch_size=max(2, task.min_batch_size))
-    if (size := setup.config.data.batch_size or 1) < task.min_batch_size:
+    if is_user_task(config.task):
+        task = dataclasses.replace(task, min_batch_size=smallest_batch(setup, model, device))
+    if (size := config.data.batch_size or 1) < task.min_batch_size:
         raise ValueError(
             f"--data.batch_size must be at least {task.min_batch_size} for this task and model, but got {size}."
         )
-    return setup._replace(task=task)
+    return model, setup._replace(task=task)
+
+
+def new_model(config: TrainConfig, task: Task, seeds_python: bool = True) -> nn.Module:
+    """Call the constructor of the model with the seed of the run."""
+    assert config.model is not None
+    torch.manual_seed(config.seed)
+    if not is_user_task(config.task):
+        return task.models[config.model]()
+    if seeds_python:
+        seed_python(config.seed)
+    with explained(title_of(config)):
+        model = task.models[config.model]()
+        if not isinstance(model, nn.Module) or not any(parameter.requires_grad for parameter in model.parameters()):
+            raise SampleError(f"expected a torch.nn.Module with trainable parameters, but got {type(model).__name__}.")
+    return model
+
+
+def model_of(
+    config: TrainConfig, task: Task, device: torch.device, seeds_python: bool = True
+) -> tuple[nn.Module, Task]:
+    """Return a model whose lazy modules have their parameters, and the task with a metric that fits it."""
+    model = new_model(config, task, seeds_python).to(device)
+    if is_user_task(config.task):
+        task = try_evaluation(model, task, device, title_of(config))
+        initialize_lazy_modules(model, task, device, config)
+    return model, task
+
+
+def title_of(config: TrainConfig) -> str:
+    """Return the name of a model in messages."""
+    return f"task {config.task}, model {config.model!r}"
+
+
+def on_device(batch: Batch, device: torch.device) -> Batch:
+    """Return a batch on a device."""
+    return map_tensors(lambda tensor: tensor.to(device), batch)
+
+
+def first_test_batch(task: Task, device: torch.device) -> Batch:
+    """Return the first batch of an evaluation."""
+    with seeded(0):
+        return on_device(task.test.__getitems__(next(iter(test_batches(task)))), device)
+
+
+def training_batch(task: Task, size: int, device: torch.device) -> Batch:
+    """Return the first training samples as the model sees them."""
+    with seeded(0):
+        inputs, targets = task.train.__getitems__([index % len(task.train) for index in range(size)])
+        return on_device((augmented(inputs, task.augment, torch.Generator()), targets), device)
+
+
+@contextlib.contextmanager
+def trial(model: nn.Module, device: torch.device) -> Iterator[None]:
+    """Run a model inside with fixed random numbers, without leaving a trace and without waiting for other ranks."""
+    with kept_random_state(device), seeded(0), local_statistics(), preserved(model, with_parameters=True):
+        yield
+
+
+@torch.no_grad()
+def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: str) -> Task:
+    """Evaluate the first test batch, and return the task with a default metric that applies to the outputs."""
+    inputs, given = first_test_batch(task, device)
+    targets = targets_of(inputs, given)
+    model.eval()
+    snapshot = Snapshot(model)
+    parameters = list(model.parameters())
+    is_lazy = any(map(nn.parameter.is_lazy, (*parameters, *model.buffers())))
+    what = f"{title}: the model, loss or metric fails on the first test samples"
+    with kept_random_state(device), explained(what + describe_call(model, inputs)):
+        outputs = call_model(model, model, inputs)
+        if task.metric is ACCURACY and is_dict_batch(given) and not is_classification(outputs, targets):
+            task = dataclasses.replace(task, metric=Metric("loss", partial(loss_of_each, task), higher_is_better=False))
+        if not isinstance(scores := task.metric.per_sample(outputs, targets), Tensor):
+            raise SampleError(f"the metric must return a tensor of shape [samples], but got {type(scores).__name__}.")
+        batch_totals(task, outputs, targets)
+    has_new_values = any(isinstance(change.target, nn.Parameter) for change in snapshot.changes())
+    # A model that creates or initializes parameters in its first pass thus does so alike on all ranks.
+    if not (is_lazy or has_new_values or list(map(id, parameters)) != list(map(id, model.parameters()))):
+        snapshot.restore()
+    model.train()
+    if scores.numel() != (count := count_samples(targets)):
+        warnings.warn(
+            f"{title}: the metric returned shape {tuple(scores.shape)} for {count} samples instead of one "
+            "number per sample. The logged value is the sum of its output divided by the number of samples.",
+            stacklevel=2,
+        )
+    if is_dict_batch(given):
+        warn_of_unused_entries(model, task, inputs, title)
+    return task
+
+
+def describe_call(model: nn.Module, inputs: Any) -> str:
+    """Return the rule by which the model is called, unless the inputs are a single tensor."""
+    if isinstance(inputs, Arguments):
+        return " (all items of a tuple but the last are the model's arguments, and the last is the target)"
+    if isinstance(inputs, Mapping):
+        keys = ", ".join(map(str, inputs))
+        return f" (a dict is passed as model(**batch) if forward takes its keys, here {keys}; else as model(batch))"
+    return "" if isinstance(inputs, Tensor) else " (the first item of a pair is the model's only argument)"
+
+
+def is_classification(outputs: Any, batch: Mapping[str, Any]) -> bool:
+    """Return whether a model has returned a row of logits for each sample, whose label is a class."""
+    logits = logits_of(outputs)
+    labels = labels_of(batch)
+    if not isinstance(logits, Tensor) or not isinstance(labels, Tensor) or labels.is_floating_point():
+        return False
+    return logits.dim() == 2 and logits.shape[1] > 1 and labels.shape == logits.shape[:1]
+
+
+def loss_of_each(task: Task, outputs: Any, targets: Any) -> Tensor:
+    """Return the mean loss of a batch once for each of its samples."""
+    return task.loss(outputs, targets).reshape(1).expand(count_samples(targets))
+
+
+def warn_of_unused_entries(model: nn.Module, task: Task, batch: Mapping[str, Any], title: str) -> None:
+    """Warn of tensors in a dict that neither the model nor the default loss takes, such as a misspelled mask."""
+    used = {id(value) for value in (*keywords_for(model, batch).values(), labels_of(batch))}
+    unused = [key for key, value in batch.items() if isinstance(value, Tensor) and id(value) not in used]
+    has_default_loss = default_loss in getattr(task.loss, "args", ())
+    if unused and has_default_loss and keywords_for(model, batch):
+        warnings.warn(f"{title}: forward does not take {', '.join(map(repr, unused))}, which is unused.", stacklevel=2)
+
+
+@torch.no_grad()
+def initialize_lazy_modules(model: nn.Module, task: Task, device: torch.device, config: TrainConfig) -> None:
+    """Give parameters to the lazy modules that run only in training."""
+    if any(map(nn.parameter.is_lazy, model.parameters())):
+        with kept_random_state(device), local_statistics(), explained(training_title(config)):
+            call_model(model, model, training_batch(task, TRIAL_SAMPLES, device)[0])
+
+
+def training_title(config: TrainConfig) -> str:
+    """Return how the message about a failed trial in training mode begins."""
+    return f"task {config.task} fails on the first training samples"
+
+
+@torch.no_grad()
+def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
+    """Return the size below which the last batch of an epoch joins the one before it."""
+    task = setup.task
+    if task.min_batch_size > 1:
+        return task.min_batch_size
+    norms = [module for module in model.modules() if isinstance(module, BatchNorm)]
+    values: dict[BatchNorm, int] = {}
+
+    def count(norm: Any, _: Any, outputs: Tensor) -> None:
+        values[norm] = min(outputs[:, 0].numel(), values.get(norm, outputs.numel()))
+
+    def fails(size: int) -> bool:
+        try:
+            with trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                for norm in norms:
+                    hooks.enter_context(norm.register_forward_hook(count))
+                batch_loss(task, model, model, *training_batch(task, size, device))
+        except Exception:
+            return True
+        return False
+
+    # A model that fails in both cases will say why in its first step.
+    if fails(1):
+        return 1 if fails(TRIAL_SAMPLES) else 2
+    # A conditional layer may run later. Stored runs must keep their batches, though.
+    may_run_later = len(values) < len(norms) and not setup.predates_seeding
+    is_doubtful = may_run_later or any(size == 1 and norm.track_running_stats for norm, size in values.items())
+    return min(2, setup.config.data.batch_size or 1) if is_doubtful else 1
 
 
 def overlapping_parts(model: nn.Module, setup: Setup) -> list[nn.Module]:
@@ -104,21 +231,52 @@ def overlapping_parts(model: nn.Module, setup: Setup) -> list[nn.Module]:
     return list(model.children()) if type(model) is nn.Sequential or not is_user_task(setup.config.task) else []
 
 
-def choose_chunk(model: nn.Module, setup: Setup, device: torch.device) -> int | None:
-    """Return 1 if simulated replicas must be computed one by one, or else None.
+def check_simulated_model(model: nn.Module, setup: Setup, device: torch.device) -> str | None:
+    """Try the model of a task file on two simulated replicas, and return why `vmap` cannot compute them, or None.
 
-    `torch.func.vmap` refuses much that is common in people's models: `F.dropout`, `item()`, masks, `if` on a tensor.
+    Raises:
+        ValueError: the model or the loss has state that the replicas would share.
     """
-    task = setup.task
-    if not is_user_task(setup.config.task):
+    config = setup.config
+    if not is_user_task(config.task) or config.n == 1:
         return None
-    with kept_random_state(device):
-        inputs, targets = task.train.__getitems__(list(range(min(len(task.train), setup.config.data.batch_size or 1))))
-        with explained(f"task {setup.config.task} fails on the first training samples"):
-            inputs = inputs if task.augment is None else task.augment(inputs, torch.Generator())
-            pair = Gradients(Stack(copy.deepcopy(model), 2), lambda f, x, y: task.loss(f(x), y), 2, "ranks", 0)
-            try:
-                pair.compute([(inputs.to(device), targets.to(device))] * 2)
-            except (ValueError, RuntimeError):
-                return 1
-    return None
+    loss = partial(batch_loss, setup.task, model)
+    with explained(training_title(config)):
+        batch = training_batch(setup.task, max(setup.task.min_batch_size, config.data.batch_size or 1), device)
+        results = []
+        for _ in range(2):
+            with trial(model, device):
+                # The model may write into its inputs.
+                results.append(loss(model, *map_tensors(copy.deepcopy, batch)).detach())
+        with trial(model, device):
+            pair = Gradients(Stack(model, 2), loss, None, "ranks", 0)
+            pair.compute([batch] * 2)
+    # A GPU may sum in another order each time.
+    if not is_close(results[0], results[1], 1e-3 if device.type == "cuda" else 1e-6):
+        raise ValueError(
+            f"{title_of(config)} cannot be simulated: the same batch gave two different losses, so there is state "
+            "outside the model, such as in the loss or a global variable. Move it into the model, or train on ranks."
+        )
+    return pair.obstacle
+
+
+@torch.no_grad()
+def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> None:
+    """Warn if a new model with this model's `state_dict` computes another loss."""
+    task = setup.task
+    batch = first_test_batch(task, device)
+    with kept_random_state(device), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        new, _ = model_of(setup.config, task, device, not setup.predates_seeding)
+    losses = []
+    with contextlib.suppress(RuntimeError):
+        new.load_state_dict(model.state_dict())
+        for each in (model, new):
+            with trial(each, device):
+                losses.append(batch_loss(task, each.eval(), each, *batch))
+    if len(losses) < 2 or not is_close(losses[0], losses[1]):
+        warnings.warn(
+            f"{title_of(setup.config)} has state that a new instance does not get from load_state_dict, so the saved "
+            "model will not reach its score. Keep such state in buffers of a fixed shape, or define get_extra_state.",
+            stacklevel=2,
+        )

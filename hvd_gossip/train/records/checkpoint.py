@@ -29,7 +29,7 @@ from hvd_gossip.utils.files import digest, replace, write
 
 __all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
 
-FORMAT = 2
+FORMAT = 3
 """A new one needs a migration in `compat.runs`, and stored examples in the tests."""
 MANIFEST = "manifest.json"
 NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")
@@ -50,6 +50,10 @@ class Position(NamedTuple):
     def folder(self) -> str:
         """The name of a checkpoint; names sort as positions do."""
         return f"epoch_{self.epoch:05d}" + (f"_step_{self.step:08d}" if self.step else "")
+
+    def describe(self, epochs: int) -> str:
+        """Return the position in words, for a run of this many epochs."""
+        return f"{self.epoch} of {epochs} epochs and {self.step} steps"
 
 
 class Saved(NamedTuple):

@@ -1,4 +1,4 @@
-"""data.json: the classes and the test set of a run, and the check that a resumed run still has the same data."""
+"""data.json: the classes and the test set of a run, and the check that a resumed run has the same data and code."""
 
 from __future__ import annotations
 
@@ -9,10 +9,20 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hvd_gossip.tasks import DataSummary, Task
-from hvd_gossip.train.records.run_folder import ABOUT, read_about
+from hvd_gossip.tasks.source_files import changed_files, source_digests
+from hvd_gossip.tasks.user_task import check_file
+from hvd_gossip.train.records.run_folder import ABOUT, has_begun, read_about, write_about
 from hvd_gossip.utils.files import write
 
-__all__ = ["DATA", "describe_data", "record_data", "warn_of_other_origin"]
+__all__ = [
+    "DATA",
+    "check_same_data",
+    "describe_data",
+    "edited_files",
+    "record_data",
+    "record_edit",
+    "warn_of_other_origin",
+]
 
 DATA = "data.json"
 MAX_CLASSES = 100
@@ -88,6 +98,33 @@ def check_same_data(folder: Path, task: Task) -> None:
             raise ValueError(f"{folder} began with the test set in its {DATA}, but the test set is now {now}. {advice}")
     if has_same_size:
         warnings.warn(message, stacklevel=2)
+
+
+def edited_files(folder: Path, task: str) -> list[str]:
+    """Return the files of a task whose code is no longer what a run began with, as far as the run has recorded it."""
+    before = read_about(folder)["task"].get("files") if has_begun(folder) else None
+    if not before:
+        return []
+    now = source_digests(check_file(task))
+    # The task file may have been renamed.
+    return [] if sorted(before.values()) == sorted(now.values()) else changed_files(before, now)
+
+
+def record_edit(folder: Path, task: Task, will_train: bool) -> None:
+    """Warn if the task file has changed since a run began, and note it in about.json if training goes on with it."""
+    about = read_about(folder)
+    before = about["task"].get("files")
+    if not before or not task.files or not (edited := changed_files(before, task.files)):
+        return
+    effect = "The remaining epochs use the new code" if will_train else "Its results are those of the old code"
+    warnings.warn(
+        f"{folder}: {', '.join(edited)} has changed since the run began. {effect}. To train the new code from the "
+        "start, choose another folder with --run.",
+        stacklevel=2,
+    )
+    if will_train:
+        about["task"]["later_files"] = task.files
+        write_about(folder, about)
 
 
 def stored_test_set(folder: Path) -> object:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -108,28 +109,25 @@ def empty_entries(metric: Metric) -> dict[str, Any]:
     }
 
 
-def merged_entries(metric: Metric, before: Evaluation, distance: float, loss: float, score: float) -> dict[str, Any]:
+def merged_entries(
+    metric: Metric, epoch: int, before: Mapping[str, Any], loss: float, score: float, samples: int
+) -> dict[str, Any]:
     """Return the content of `merged.json`.
 
     Args:
         metric: what the task is judged by.
-        before: of the replicas before the merge.
-        distance: the consensus distance before the merge.
+        epoch: the number of epochs that the model was trained for.
+        before: the record of that epoch, with what it says about the replicas.
         loss: of the merged model.
         score: its metric.
+        samples: the size of the test set.
     """
-    replicas, name = before.record(metric), metric.name
-    return {
-        "metric": name,
-        loss_name(metric): loss,
-        name: score,
-        f"{loss_name(metric)}_mean": sum(before.losses) / len(before.losses),
-        f"{name}_mean": replicas[f"{name}_mean"],
-        f"{name}_worst": replicas[f"{name}_worst"],
-        "consensus_distance": distance,
-        "test_samples": before.samples,
-        "replica_test_samples": before.replica_samples,
-    }
+    name = metric.name
+    entries = {"epoch": epoch, "metric": name, loss_name(metric): loss, name: score, "test_samples": samples}
+    if losses := before.get(f"{loss_name(metric)}_replicas"):
+        entries[f"{loss_name(metric)}_mean"] = math.nan if None in losses else sum(losses) / len(losses)
+    kept = (f"{name}_mean", f"{name}_worst", "consensus_distance", "replica_test_samples")
+    return entries | {key: before[key] for key in kept if key in before}
 
 
 @dataclass

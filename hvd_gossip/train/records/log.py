@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import io
 import json
 import math
 import os
 import sys
 import time
+from collections.abc import Mapping
 from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
-import torch
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-from torch import nn
 
 from hvd_gossip.compat.runs import current_record
 from hvd_gossip.graphs import Schedule
@@ -26,14 +24,13 @@ from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records import run_folder
-from hvd_gossip.train.records.entries import loss_name
 from hvd_gossip.train.records.tensorboard import Events
 from hvd_gossip.train.records.wall_time import describe_time
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.terminal import duration, is_terminal
 from hvd_gossip.utils.text_files import open_text
 
-__all__ = ["Log", "Recorder", "copy_records", "finite", "read"]
+__all__ = ["Log", "Recorder", "copy_records", "describe_sample", "finite", "read"]
 
 
 def finite(value: Any) -> Any:
@@ -192,10 +189,10 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     )
 
 
-def describe_sample(record: dict[str, Any]) -> str:
+def describe_sample(record: Mapping[str, Any]) -> str:
     """Return on how many samples the replicas were evaluated, unless on the whole test set."""
     count = record.get("replica_test_samples")
-    return "" if count == record.get("test_samples") else f" on {count:,} samples"
+    return "" if count is None or count == record.get("test_samples") else f" on {count:,} samples"
 
 
 class Recorder:
@@ -264,23 +261,3 @@ class Recorder:
         """Close the records."""
         if self.log:
             self.log.close()
-
-    def merged(self, model: nn.Module, record: dict[str, Any]) -> None:
-        """Write the mean of all replicas to merged.pt and its record to merged.json, and show it."""
-        if self._group.rank:
-            return
-        data = io.BytesIO()
-        torch.save(model.state_dict(), data)
-        write(self.folder / "merged.pt", data.getvalue())
-        write(self.folder / "merged.json", (json.dumps(finite(record), indent=1) + "\n").encode())
-        if self._config.progress != "none":
-            print(merged_line(record, self._metric), flush=True)
-
-
-def merged_line(record: dict[str, Any], metric: Metric) -> str:
-    """Return the record of the merged model in one line."""
-    name = metric.name
-    value, mean, worst = (metric.text(record[name + end]) for end in ("", "_mean", "_worst"))
-    loss = loss_name(metric)
-    replicas = f"replicas before {mean} (worst {worst}){describe_sample(record)}"
-    return f"merged: {name} {value}, {loss} {record[loss]:.4f}; {replicas}"

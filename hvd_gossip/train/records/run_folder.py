@@ -37,12 +37,17 @@ __all__ = [
     "CONFIG",
     "choose_part",
     "claim",
+    "has_begun",
     "lock",
+    "parts_of",
     "predates_adaptive_groups",
+    "predates_task_files",
     "predates_text_formats",
     "read_about",
     "read_config",
+    "read_options",
     "save_about",
+    "write_about",
 ]
 
 CONFIG = "config.yaml"
@@ -148,6 +153,29 @@ def read_config(path: Path) -> dict[str, Any]:
     return configuration.unflatten(configuration.stored(configuration.flat(values)))
 
 
+def read_options(folder: Path) -> TrainConfig:
+    """Return the options of a stored run, without those that this release does not know.
+
+    Raises:
+        ValueError: as for `read_config`.
+    """
+    values = read_config(folder / CONFIG)
+
+    def known(default: Any, stored: dict[str, Any]) -> Any:
+        fields = {name: value for name, value in vars(default).items() if name in stored}
+        own = {
+            name: known(v, stored[name]) if dataclasses.is_dataclass(v) else stored[name] for name, v in fields.items()
+        }
+        return dataclasses.replace(default, **own)
+
+    return dataclasses.replace(known(TrainConfig(), values), run=str(folder))
+
+
+def predates_task_files(folder: Path) -> bool:
+    """Return whether a folder holds a run of a release that did not record the checksums of a task file."""
+    return (folder / ABOUT).exists() and "files" not in read_about(folder)["task"]
+
+
 def predates_adaptive_groups(folder: Path) -> bool:
     """Return whether a folder holds a run of a release whose default algorithm was dpsgd."""
     return (folder / ABOUT).exists() and "default_algorithm" not in read_about(folder)
@@ -156,6 +184,12 @@ def predates_adaptive_groups(folder: Path) -> bool:
 def predates_text_formats(folder: Path) -> bool:
     """Return whether a folder holds a run of a release that read text files verbatim, without formats or splits."""
     return (folder / ABOUT).exists() and "digest" not in read_about(folder)["task"]
+
+
+def parts_of(first: Path) -> list[Path]:
+    """Return the folders of a run that exist: its own, and those that it has continued in with other ranks."""
+    folders = (first.parent / f"{first.name}-part{number}" for number in itertools.count(2))
+    return list(itertools.takewhile(lambda part: (part / CONFIG).exists(), itertools.chain([first], folders)))
 
 
 def choose_part(config: TrainConfig, n: int) -> TrainConfig:
@@ -173,8 +207,7 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     if config.run is None:
         raise ValueError("--elastic requires --run. Specify the run folder.")
     first = Path(config.run).expanduser()
-    folders = (first.with_name(f"{first.name}-part{number}") for number in itertools.count(2))
-    parts = list(itertools.takewhile(lambda part: (part / CONFIG).exists(), itertools.chain([first], folders)))
+    parts = parts_of(first)
     if not parts:
         return config
     saved = read_config(parts[-1] / CONFIG)
@@ -195,7 +228,8 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
 
 def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool) -> None:
     """Write about.json, unless a run that is resumed has done so."""
-    if (folder / ABOUT).exists():
+    # A run that failed before it saved anything starts again, perhaps with a corrected task file.
+    if has_begun(folder) or ((folder / ABOUT).exists() and not read_about(folder)["task"].get("files")):
         return
     versions = {
         "python": platform.python_version(),
@@ -212,6 +246,7 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
             "source": task.source,
             "samples": len(task.train),
             "digest": task.digest,
+            "files": task.files,
         },
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
@@ -221,6 +256,20 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
         "machine": machine(),
         "started": date.today().isoformat(),
     }
+    write_about(folder, values)
+
+
+def has_begun(folder: Path) -> bool:
+    """Return whether a run has saved a checkpoint or the record of an epoch."""
+    records = folder / "metrics.jsonl"
+    has_results = bool(complete_checkpoints(folder / "checkpoints")) or (
+        records.exists() and records.stat().st_size > 0
+    )
+    return has_results and (folder / ABOUT).exists()
+
+
+def write_about(folder: Path, values: dict[str, Any]) -> None:
+    """Replace a run folder's about.json."""
     write(folder / ABOUT, (json.dumps(values, indent=1) + "\n").encode())
 
 

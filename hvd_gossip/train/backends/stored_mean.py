@@ -1,0 +1,180 @@
+"""The mean of the replicas in a checkpoint, by the names of their tensors. One process reads it, file by file."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
+from hvd_gossip.mixing.dtypes import is_inexact
+from hvd_gossip.sim import Stack
+from hvd_gossip.sim.saved_replicas import saved_replicas
+from hvd_gossip.train import norms
+from hvd_gossip.train.records.checkpoint import read_files
+
+__all__ = ["OptimizerState", "StoredMean", "read_mean"]
+
+OptimizerState = dict[str, dict[str, Tensor]]
+"""The tensors of an optimizer's state by name, for each parameter by name."""
+Shapes = Mapping[str, Sequence[int]]
+
+
+class StoredMean(NamedTuple):
+    """The mean of the replicas in a checkpoint.
+
+    Attributes:
+        model: a `state_dict`. Integers and other values without a mean are those of the first replica.
+        optimizer: the mean state of the optimizers, or None if it cannot be told which parameters it belongs to.
+        attributes: the changed Python attributes of the first replica, as `encode_changes` returns them.
+        augmentation: the state of each replica's generator.
+    """
+
+    model: dict[str, Any]
+    optimizer: OptimizerState | None
+    attributes: dict[str, Any]
+    augmentation: list[Tensor]
+
+
+class Part(NamedTuple):
+    """What one file of a checkpoint holds.
+
+    Attributes:
+        models: the `state_dict` of each replica. Those after the first may leave out what all of them share.
+        optimizers: their states. One may serve several replicas, with tensors of shape `[rows, *shape]`.
+        parameters: the shapes of an optimizer's parameters by name, in its order, or None if they are unknown.
+    """
+
+    models: Iterator[Mapping[str, Any]]
+    optimizers: Sequence[Mapping[str, Any]]
+    parameters: Shapes | None
+    attributes: dict[str, Any]
+    augmentation: list[Tensor]
+
+
+class Means:
+    """Averages named values that are added replica by replica, since those of a large job do not fit in memory."""
+
+    def __init__(self) -> None:
+        self._first: dict[Any, Any] = {}
+        self._means: dict[Any, ReplicaMean] = {}
+
+    def add(self, name: Any, value: Any, is_mean: bool) -> None:
+        """Add the value of one replica. Without `is_mean`, that of the first one counts."""
+        first = self._first.setdefault(name, value)
+        if not is_mean:
+            return
+        if value.shape != first.shape:
+            raise ValueError(f"{name!r} cannot be averaged, because its shape differs between the replicas.")
+        if name not in self._means:
+            self._means[name] = ReplicaMean(value)
+        self._means[name].add(value)
+
+    def result(self) -> dict[Any, Any]:
+        """Return all values."""
+        return self._first | {name: mean.result() for name, mean in self._means.items()}
+
+
+def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
+    """Return the mean of all replicas in a checkpoint, `x = (1/n) sum_i x_i`, and that of their optimizers' states.
+
+    Args:
+        place: the checkpoint.
+        rebuild: returns the model that the run began with. Only simulations of formats 1 and 2 need it.
+
+    Raises:
+        ValueError: the checkpoint is damaged, or is such a simulation and does not fit that model.
+    """
+    model = Means()
+    moments = Means()
+    attributes = []
+    augmentation: list[Tensor] = []
+    has_names = True
+    for state in read_files(place):
+        saved = state["replicas"]
+        part = part_of_rank(saved, place) if "model" in saved else part_of_simulation(saved, place, rebuild)
+        for replica in part.models:
+            for name, value in replica.items():
+                model.add(name, value, isinstance(value, Tensor) and is_inexact(value))
+        has_names &= part.parameters is not None
+        for optimizer in part.optimizers if part.parameters else ():
+            add_optimizer(moments, optimizer, part.parameters or {})
+        attributes.append(part.attributes)
+        augmentation += part.augmentation
+    by_parameter: OptimizerState = {}
+    for (name, key), value in moments.result().items():
+        by_parameter.setdefault(name, {})[key] = value
+    return StoredMean(model.result(), by_parameter if has_names else None, attributes[0], augmentation)
+
+
+def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes) -> None:
+    """Add the state of an optimizer, by the rule of `is_averaged`."""
+    named = list(parameters.items())
+    for index, entries in state["state"].items():
+        name, shape = named[index]
+        for key, value in entries.items():
+            if isinstance(value, Tensor):
+                for row in value.unbind() if value.dim() > len(shape) else [value]:
+                    moments.add((name, key), row, is_averaged(key, row, torch.Size(shape)))
+
+
+def part_of_rank(saved: Mapping[str, Any], place: Path) -> Part:
+    """Return what a rank has saved."""
+    parameters = saved.get("parameters") or unnamed_parameters(saved, place)
+    attributes = saved.get("attributes", {})
+    return Part(iter([saved["model"]]), [saved["optimizer"]], parameters, attributes, [saved["augmentation"]])
+
+
+def unnamed_parameters(saved: Mapping[str, Any], place: Path) -> Shapes | None:
+    """Return the parameters of a rank in formats 1 and 2, where the `state_dict` does not tell them from buffers."""
+    count = sum(len(group["params"]) for group in saved["optimizer"]["param_groups"])
+    statistics = ("running_mean", "running_var", "num_batches_tracked")
+    names = recorded_names(place) or [name for name in saved["model"] if not name.endswith(statistics)]
+    if len(names) != count or not set(names) <= saved["model"].keys():
+        return None
+    return {name: saved["model"][name].shape for name in names}
+
+
+def recorded_names(place: Path) -> list[str] | None:
+    """Return the names of the optimizer's parameters from the norms that the run has recorded, if it still has any."""
+    for path in sorted((place.parents[1] / "norms").glob("epoch_*.h5")):
+        with contextlib.suppress(ValueError):
+            return list(norms.read_file(path).names)
+    return None
+
+
+def part_of_simulation(saved: Mapping[str, Any], place: Path, rebuild: Callable[[], nn.Module]) -> Part:
+    """Return what a simulation has saved."""
+    stacked = saved["events"]["simulator"] if "events" in saved else saved["simulator"]
+    if "layout" not in stacked:
+        stacked = stacked | named_stack(stacked, place, rebuild())
+    parameters = {name: slot[2] for name, slot in stacked["layout"].items()}
+    return Part(
+        without_repetitions(stacked), stacked["optimizers"], parameters, stacked["changes"][0], saved["augmentation"]
+    )
+
+
+def without_repetitions(stacked: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the replicas of a simulation. Only the first has the frozen tensors that all of them share."""
+    common = stacked["shared"].keys() - {name for own in stacked["own"] for name in own}
+    for index, replica in enumerate(saved_replicas(stacked)):
+        yield {name: value for name, value in replica.items() if index == 0 or name not in common}
+
+
+def named_stack(stacked: Mapping[str, Any], place: Path, model: nn.Module) -> dict[str, Any]:
+    """Return a stack of formats 1 and 2, whose flat buffers only its model can read, in today's format."""
+    stack = Stack(model, len(stacked["parameters"][0]))
+    try:
+        if recorded_names(place) not in (None, list(stack.parameters)):
+            raise ValueError("its parameters have other names.")
+        stack.load_state_dict(stacked)
+    except ValueError as error:
+        raise ValueError(
+            f"{place} is a simulation of release 0.5.0 or earlier, which can only be read with the model that it "
+            f"trained, but {error} Restore that model in the task file."
+        ) from error
+    return stack.state_dict()

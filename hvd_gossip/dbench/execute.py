@@ -20,6 +20,8 @@ from hvd_gossip.dbench.launch import (
     simulation_arguments,
 )
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
+from hvd_gossip.tasks.source_files import changed_files, source_digests
+from hvd_gossip.tasks.user_task import check_file
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.utils.cores import usable_cores
@@ -81,6 +83,11 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
                 progress(tuning.describe(name, n, found))
             if note := tuning.edge_note(name, n, found.scores):
                 progress(note)
+        for spec in {spec.options.get("task"): spec for spec in run_specs(experiment)}.values():
+            try:
+                check_task_file(spec)
+            except ValueError as error:
+                progress(f"warning: {error}")
         for note in data_notes(folder):
             progress(f"warning: {note}")
     return failed
@@ -95,6 +102,27 @@ def check_data(experiment: Experiment) -> None:
         if (config.task, config.data.folder, options) not in loaded:
             tasks.load(config.task, config.data.folder, **options)
             loaded.append((config.task, config.data.folder, options))
+
+
+def check_task_file(spec: RunSpec) -> None:
+    """Check that a run would train the code that the experiment's other runs of its task have trained.
+
+    Raises:
+        ValueError: the task file has been edited since.
+    """
+    task = str(spec.options.get("task"))
+    if not tasks.is_user_task(task):
+        return
+    files = source_digests(check_file(task))
+    for path in sorted(spec.folder.parent.glob(f"*/{run_folder.ABOUT}")):
+        before = run_folder.read_about(path.parent)["task"].get("files")
+        if not before or before == files or not run_folder.has_begun(path.parent):
+            continue
+        if run_folder.read_config(path.with_name(run_folder.CONFIG)).get("task") == task:
+            raise ValueError(
+                f"{', '.join(changed_files(before, files))} has changed since {path.parent} was trained, so further "
+                "runs would not be comparable. Restore the code, or set another folder in the experiment."
+            )
 
 
 def data_notes(folder: Path) -> list[str]:
@@ -205,6 +233,7 @@ def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[E
         while waiting or running:
             while waiting and len(running) < jobs:
                 spec = waiting.pop(0)
+                check_task_file(spec)
                 running.append((spec, start_run(experiment, spec, jobs), time.monotonic()))
             time.sleep(POLL_SECONDS)
             for entry in [entry for entry in running if entry[1].poll() is not None]:

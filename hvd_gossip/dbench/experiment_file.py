@@ -184,6 +184,7 @@ def entries(experiment: Experiment) -> dict[str, Any]:
     del values["jobs"], values["extend_rates"], values["tune_only"]
     for options in (values["options"], *values["implementations"].values()):
         options.pop("keep_checkpoints", None)
+        options.pop("merge", None)
     for name, default in RECIPE_RULES.items():
         if values["options"].get(name) is None:
             values["options"][name] = default

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from hvd_gossip.dbench import experiment_file
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.utils.files import digest
 
 __all__ = [
     "Run",
@@ -96,6 +98,12 @@ class Run:
     def has_graph(self) -> bool:
         """Whether the algorithm averages on the graph of the configuration."""
         return uses_graph(algorithm(self.config["algorithm"]))
+
+    @property
+    def code(self) -> str | None:
+        """A short checksum of the task file's code in all epochs of the run, or None if that was not recorded."""
+        versions = [self.info["task"].get(name) for name in ("files", "later_files")]
+        return digest(json.dumps(versions, sort_keys=True).encode())[:6] if versions[0] else None
 
     @property
     def has_four_bits(self) -> bool:
@@ -282,7 +290,7 @@ def read_all(folders: Sequence[Path]) -> tuple[list[Run], list[str]]:
 
 
 def data_differences(runs: Sequence[Run]) -> list[str]:
-    """Return a sentence for each task whose runs should have had the same data, but did not."""
+    """Return a sentence for each task whose runs should have had the same data and the same task file, but did not."""
     comparable: dict[tuple[object, ...], list[Run]] = {}
     for run in runs:
         data = run.config.get("data", {})
@@ -290,7 +298,23 @@ def data_differences(runs: Sequence[Run]) -> list[str]:
         seed = run.config["seed"] if run.is_validated else None
         comparable.setdefault((run.config["task"], data.get("fraction"), data.get("validation"), seed), []).append(run)
     found = (runs_by_data(members) for members in comparable.values())
-    return [describe_data(kinds) for kinds in found if len(kinds) > 1]
+    return [describe_data(kinds) for kinds in found if len(kinds) > 1] + code_differences(runs)
+
+
+def code_differences(runs: Sequence[Run]) -> list[str]:
+    """Return a sentence for each task file that was edited between its runs, and for each run that saw an edit."""
+    versions: dict[str, dict[str, Run]] = {}
+    for run in runs:
+        if run.code:
+            versions.setdefault(run.config["task"], {}).setdefault(run.code, run)
+    sentences = [
+        f"{task} has changed between the runs, so their results are not comparable: "
+        + "; ".join(f"code {code} in {run.folder}" for code, run in list(first_runs.items())[:MAX_NAMED])
+        for task, first_runs in versions.items()
+        if len(first_runs) > 1
+    ]
+    edited = (run for run in runs if run.info["task"].get("later_files"))
+    return sentences + [f"{run.folder}: its task file has changed during the run" for run in edited]
 
 
 def runs_by_data(runs: list[Run]) -> list[list[Run]]:

@@ -293,10 +293,14 @@ def implementation_names(runs: list[Run]) -> list[str]:
 
     differing = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label and differs(key)]
     suffixes = [", ".join(f"{key}={values.get(key)}" for key in differing) for values in options]
-    return [
+    labels = [
         name or (f"{run.label} ({suffix})" if suffix else run.label)
         for run, name, suffix in zip(runs, names, suffixes, strict=True)
     ]
+    # Runs from before and after an edit of the task file are not seeds of one implementation.
+    if len({run.code for run in runs} - {None}) > 1:
+        return [f"{label} (code {run.code or 'unknown'})" for run, label in zip(runs, labels, strict=True)]
+    return labels
 
 
 def is_tuning(run: Run) -> bool:

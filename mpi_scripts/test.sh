@@ -41,8 +41,12 @@ bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # shellcheck disable=SC1091
 HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
 # Some tests train with these frameworks, and are skipped without them.
-[ "$parts" = quick ] || pip show -q accelerate lightning transformers 2>/dev/null ||
-  pip install -qq --disable-pip-version-check accelerate lightning transformers &
+[ "$parts" = quick ] || pip install -qq --disable-pip-version-check accelerate datasets lightning transformers &
+# timm imports torchvision, whose wheel may not fit this build of PyTorch, and would then break transformers. Both go
+# into a folder that only the tests of timm use.
+[ "$parts" = quick ] || [ -d "$VIRTUAL_ENV/vision/timm" ] ||
+  pip install -qq --disable-pip-version-check --no-deps --target "$VIRTUAL_ENV/vision" timm \
+    "torchvision==0.$(($(pip show torch | sed -n 's/^Version: 2\.\([0-9]*\).*/\1/p') + 15)).*" &
 # PyTorch's builds for GPUs bring Triton. Its interpreter and its compiler also run without a GPU.
 [ "$parts" = quick ] || pip show -q triton 2>/dev/null || pip install -qq --disable-pip-version-check triton
 wait

@@ -44,7 +44,7 @@ def check_arguments(command: str, words: list[str]) -> None:
             continue
         for text in getattr(given, name) or []:
             if text is None:
-                example = f", for example --{name} true" if option.hint is bool else ""
+                example = f", for example --{name} true" if option.hint in (bool, bool | None) else ""
                 raise ValueError(f"The option --{name} needs a value{example}. {advice}")
             if option.hint is dict:
                 check_group(parser, name, text)

@@ -198,7 +198,7 @@ class Gradients:
         return f"replicas of this model cannot be computed together. Use chunk=1 (torch.func.vmap: {error})"
 
     def _loss(self, point: dict[str, Tensor], state: dict[str, Tensor], *batch: Any) -> Tensor:
-        return self.loss(partial(self.stack.call, point, state), *batch)
+        return self.loss(partial(self.stack.call_with, point | state), *batch)
 
     @torch.no_grad()
     def _write(self, rows: Any, gradients: Sequence[Tensor | None]) -> None:

@@ -108,12 +108,15 @@ class Stack:
             for name, value in state.items():
                 self.module_buffers[name][rows] = value
 
-    def call(self, parameters: Mapping[str, Tensor], state: Mapping[str, Tensor], /, *inputs: Any, **named: Any) -> Any:
+    def call(self, parameters: Mapping[str, Tensor], state: Mapping[str, Tensor], *inputs: Any) -> Any:
         """Run the model's forward pass with the given tensors in place of its own, and return the output."""
-        tensors = {**parameters, **state}
-        given = list(tensors.values())
+        return self.call_with({**parameters, **state}, *inputs)
+
+    def call_with(self, given_tensors: Mapping[str, Tensor], /, *inputs: Any, **named: Any) -> Any:
+        """Do `call` with parameters and buffers in one dictionary, and with keyword arguments of any name."""
+        tensors = dict(given_tensors)
         outputs = functional_call(self.model, tensors, inputs, named)
-        self.has_lost_assignment |= any(map(is_not, tensors.values(), given))
+        self.has_lost_assignment |= any(map(is_not, tensors.values(), given_tensors.values()))
         return outputs
 
     def template(self) -> Template:
@@ -184,7 +187,7 @@ class Stack:
             return torch.stack(outputs)
 
         def run(parameters: Mapping[str, Tensor], state: Mapping[str, Tensor]) -> Any:
-            return call_model(partial(self.call, parameters, state), self.model, inputs)
+            return call_model(partial(self.call_with, {**parameters, **state}), self.model, inputs)
 
         with self.batched_attention():
             return vmap(run)(self.point(rows), self.module_buffers_of(rows))

@@ -208,7 +208,8 @@ def averaged(model: nn.Module, batches: Iterable[Any] | None = None) -> Iterator
     bit for bit, so any training inside the block is lost. Frozen parameters and buffers that are equal on all ranks are
     not averaged, and neither are buffers with `persistent=False`.
 
-    Every rank must enter the block. It keeps one extra copy of the trained parameters and the buffers in memory.
+    Every rank must enter the block. It keeps one extra copy of the trained parameters and the buffers in memory, and
+    another copy of the model while it recomputes statistics.
 
     Args:
         model: The model, with the same architecture on every rank.

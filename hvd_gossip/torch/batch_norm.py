@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.torch.sharded.mesh import is_sharded
 from hvd_gossip.torch.sync_batch_norm import local_statistics
 from hvd_gossip.utils.batches import Arguments, call_model
 from hvd_gossip.utils.model_state import preserved
@@ -59,7 +60,7 @@ def moments(model: nn.Module, norms: list[BatchNorm], batches: Iterable[Any]) ->
     """
     device = next(model.parameters()).device
     forked = torch.random.fork_rng([device] if device.type == "cuda" else [])
-    with forked, local_statistics(), preserved(model):
+    with forked, local_statistics(), preserved(model, filter(is_sharded, model.parameters())):
         was_training = model.training
         if not was_training:
             model.train()

@@ -14,6 +14,7 @@ from hvd_gossip.metrics.probe import Probe, compute_probe
 from hvd_gossip.torch.averaging import averaged, check_averageable, consensus_distance
 from hvd_gossip.torch.engine.mixing.overlap import exchanges_paused
 from hvd_gossip.torch.engine.registry import cancel_exchanges
+from hvd_gossip.torch.sharded.mesh import is_sharded
 from hvd_gossip.utils.model_state import preserved
 
 __all__ = ["Loss", "Probe", "probe"]
@@ -71,7 +72,11 @@ def mean_gradient(model: nn.Module, loss: Loss | None) -> Tensor:
     gradients: list[Tensor | None] = [None] * len(parameters)
     devices = sorted({p.device.index for p in parameters if p.device.type == "cuda"})
     if loss is not None:
-        with torch.random.fork_rng(devices), torch.enable_grad(), preserved(model):
+        with (
+            torch.random.fork_rng(devices),
+            torch.enable_grad(),
+            preserved(model, filter(is_sharded, model.parameters())),
+        ):
             gradients = list(torch.autograd.grad(loss(), parameters, allow_unused=True))
     with torch.no_grad():
         pairs = zip(parameters, gradients, strict=True)

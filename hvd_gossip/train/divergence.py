@@ -210,9 +210,8 @@ def is_far_worse(record: Mapping[str, Any], metric: Metric) -> bool:
     if replicas is None or not math.isfinite(replicas):
         return False
     gap = (replicas - record[metric.name]) * (1 if metric.higher_is_better else -1)
-    samples = record.get("replica_test_samples")
     # Two standard errors of a fraction are at most this large.
-    noise = 0.0 if samples in (None, record.get("test_samples")) else 1 / math.sqrt(samples or 1)
+    noise = 1 / math.sqrt(record.get("replica_test_samples") or math.inf)
     if metric.unit == "%":
         return not gap <= FAR_WORSE + noise
     return not gap <= (0.5 + 4 * noise) * abs(replicas)

@@ -21,7 +21,7 @@ from hvd_gossip.train.backends.evaluation import Evaluator, means
 from hvd_gossip.train.backends.loading import BatchReader, Loader, loader_options
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.stored_mean import StoredMean, read_mean
-from hvd_gossip.train.backends.task_model import build_model
+from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import SingleProcess
@@ -31,6 +31,8 @@ from hvd_gossip.train.records.data_record import check_same_data, edited_files
 from hvd_gossip.train.records.entries import merged_entries
 from hvd_gossip.train.records.merged import MERGED, describe_score, portable_state, write_merged
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils.model_state import Snapshot, apply
+from hvd_gossip.utils.saved_state import decode_changes
 
 __all__ = ["export"]
 
@@ -110,7 +112,7 @@ def evaluate(
     device = devices.choose("auto", 0, 1)
     parts = parts_for_one_process(config, task)
     model, parts = build_model(parts, device)
-    load_whole(model, mean.model)
+    load_whole(model, mean, device)
     replicas = len(mean.augmentation)
     computation = Computation(parts, model, device, "fp32")
     reader = BatchReader.of(parts, computation.channels_last)
@@ -119,6 +121,8 @@ def evaluate(
     shards.set_random_states(mean.augmentation)
     evaluator = Evaluator(parts, loader, shards, computation, device)
     sums = evaluator.merge(model, position.epoch, StopCheck(SingleProcess()))
+    if mean.attributes:
+        warn_of_lost_state(parts, model, device)
     records = log.read(Path(config.run or "") / "metrics.jsonl")[position.epoch - 1 : position.epoch]
     last = records[0] if records and not position.step else {}
     metric = parts.task.metric
@@ -140,10 +144,10 @@ def parts_for_one_process(config: TrainConfig, task: Task) -> Setup:
     return parts
 
 
-def load_whole(model: nn.Module, state: dict[str, Any]) -> None:
-    """Load a state that has all tensors of a model, and no others."""
+def load_whole(model: nn.Module, mean: StoredMean, device: torch.device) -> None:
+    """Load a mean that has all tensors of a model, and no others."""
+    apply(decode_changes(mean.attributes, Snapshot(model, model.parameters()), device))
     try:
-        with torch.no_grad():
-            model.load_state_dict(state)
+        model.load_state_dict(mean.model)
     except RuntimeError as error:
         raise ValueError(f"it does not fit the task's model ({' '.join(str(error).split())[:300]})") from error

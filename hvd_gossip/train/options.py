@@ -116,7 +116,7 @@ class TrainConfig:
     task: str = "digits"
     """The task to train on. acoustic, characters, digits and python_topics are bundled. cifar10, fashion_mnist,
     imagenet and wikitext2 read files from data.folder, as acoustic and characters can too. For a custom task, pass a
-    FILE.py that defines task(folder); see docs/tasks.rst."""
+    FILE.py that defines task(folder); see docs/own_model.rst."""
     model: str | None = None
     """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm, lstm_small, gpt or tdnn for text,
     blstm, blstm_small or tdnn for speech (default: the task's default model)."""

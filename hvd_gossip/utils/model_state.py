@@ -153,9 +153,9 @@ def apply(changes: Iterable[Change]) -> None:
 
 
 @contextmanager
-def preserved(model: nn.Module, with_parameters: bool = False) -> Iterator[Snapshot]:
-    """Undo what happens inside to a model's buffers and attributes, and on request to its parameters and hooks."""
-    snapshot = Snapshot(model, () if with_parameters else model.parameters(), with_parameters)
+def preserved(model: nn.Module, ignored: Iterable[Tensor] = (), with_structure: bool = False) -> Iterator[Snapshot]:
+    """Undo what happens to a model inside. The arguments are those of `Snapshot`."""
+    snapshot = Snapshot(model, ignored, with_structure)
     try:
         yield snapshot
     finally:

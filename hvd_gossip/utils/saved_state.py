@@ -20,6 +20,7 @@ __all__ = ["check_same_tensors", "decode_changes", "encode_changes", "readable"]
 SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
 GENERATORS: dict[str, Any] = {"Random": random.Random, "RandomState": np.random.RandomState}
+BITS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 
 class UnsupportedValueError(Exception):
@@ -126,6 +127,8 @@ def encode(value: Any, paths: Mapping[int, str]) -> Any:
         return ["deque", encode(list(value), paths), value.maxlen]
     if kind in GENERATORS.values():
         return [kind.__name__, encode(read(value), paths)]
+    if kind is np.random.Generator:
+        return ["NumPy", encode(read(value), paths)]
     if kind is torch.Generator:
         return ["Generator", read(value), value.device.type == "cpu"]
     if kind in (torch.dtype, torch.device):
@@ -155,6 +158,9 @@ def decode(saved: Any, snapshot: Snapshot, device: torch.device) -> Any:
         return deque(decode(parts[0], snapshot, device), parts[1])
     if kind == "constant":
         return parts[0]
-    generator = GENERATORS[kind]() if kind in GENERATORS else torch.Generator("cpu" if parts[1] else device)
-    write(generator, decode(parts[0], snapshot, device))
+    if kind == "Generator":
+        return torch.Generator("cpu" if parts[1] else device).set_state(parts[0])
+    state = decode(parts[0], snapshot, device)
+    generator = GENERATORS[kind]() if kind in GENERATORS else np.random.Generator(BITS[state["bit_generator"]]())
+    write(generator, state)
     return generator

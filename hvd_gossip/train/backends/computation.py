@@ -121,7 +121,7 @@ class Computation:
         """Take a gradient: not every operator has 16 bits, and `view` needs the usual memory format."""
         remedies = {"--precision fp32": self.precision in AUTOCAST_DTYPES, "--channels_last false": self.channels_last}
         remedy = " or ".join(option for option, applies in remedies.items() if applies)
-        with kept_random_state(self._device), preserved(self._model, with_parameters=True):
+        with kept_random_state(self._device), preserved(self._model, with_structure=True):
             batch = self._task.test.__getitems__([0] * max(2, self._task.min_batch_size))
             inputs, targets = map_tensors(lambda tensor: tensor.to(self._device), batch)
             with refused(f"The model fails with {self} on {self._device.type}", remedy):

@@ -135,12 +135,12 @@ class Evaluator:
         was_training = model.training
         with check.sharing_errors():
             inputs, sample, part = self._load(model, epoch, each, size, ranks.rank)
-            calibration = [(batch,) for batch in chain.from_iterable(inputs)]
-            with preserved(model), self._seeds.use(Purpose.TEST):
+            calibration = list(chain.from_iterable(inputs))
+            with preserved(model, model.parameters()), self._seeds.use(Purpose.TEST):
                 own = model_totals(model, self._sampled_task, check.over(sample), self._precision)
             model.eval()
-            numbers = self._seeds.use(Purpose.CALIBRATION, ranks.rank, epoch)
-            with preserved(model), numbers, hvd.averaged(model, check.over(calibration)):
+            batches = zip(self.seeded(check.over(calibration), ranks.rank, epoch))
+            with preserved(model, model.parameters()), hvd.averaged(model, batches):
                 sums = allreduce.sum_(ranks, self._totals_of(model, check.over(part)))
         model.train(was_training)
         replicas = ranks.allgather(own.tolist()) if each else []
@@ -166,11 +166,16 @@ class Evaluator:
     def moments(self, model: nn.Module, inputs: Iterable[Iterable[Any]], epoch: int) -> batch_norm.Moments:
         """Return what the BatchNorm layers of an averaged model see of each replica's inputs."""
         layers = batch_norm.layers(model)
-        parts = []
-        for rank, batches in enumerate(inputs if layers else ()):
-            with self._seeds.use(Purpose.CALIBRATION, rank, epoch):
-                parts.append(batch_norm.moments(model, layers, batches))
-        return batch_norm.total(parts)
+        each = enumerate(inputs if layers else ())
+        return batch_norm.total(
+            [batch_norm.moments(model, layers, self.seeded(own, rank, epoch)) for rank, own in each]
+        )
+
+    def seeded(self, inputs: Iterable[Any], rank: int, epoch: int) -> Iterator[Any]:
+        """Yield a replica's inputs for BatchNorm, each with its own random numbers until the next one is taken."""
+        for step, batch in enumerate(inputs):
+            with self._seeds.use(Purpose.CALIBRATION, rank, epoch, step):
+                yield batch
 
     def merge(self, model: nn.Module, epoch: int, check: StopCheck) -> Tensor:
         """Give the mean of all replicas BatchNorm's statistics of the whole training set, and return its totals."""
@@ -181,7 +186,7 @@ class Evaluator:
     def totals(self, model: nn.Module, size: int = 1, rank: int = 0) -> Tensor:
         """Return the totals of one model over the test set, or over a process's part of it."""
         loaded = self._loader.load(map(BatchKey, test_batches(self._task, size, rank)))
-        with preserved(model):
+        with preserved(model, model.parameters()):
             return self._totals_of(model, map(self._upload, loaded))
 
     def _totals_of(self, model: nn.Module, batches: Iterable[Batch]) -> Tensor:
@@ -244,6 +249,7 @@ def stacked_totals(
     return sums.cpu()
 
 
+@torch.no_grad()
 def chunk_length(stack: Stack, inputs: Any) -> int:
     """Return how many replicas are evaluated together: more of a model whose modules return few numbers.
 

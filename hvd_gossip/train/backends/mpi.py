@@ -36,7 +36,6 @@ from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.model_state import Snapshot, apply
 from hvd_gossip.utils.saved_state import check_same_tensors, decode_changes, encode_changes
-from hvd_gossip.utils.seeding import Purpose
 
 __all__ = ["MPIBackend"]
 
@@ -306,9 +305,9 @@ class MPIBackend(Backend):
         ranks = self.group
         self.model.eval()
         with check.sharing_errors():
-            inputs = ((batch,) for batch in check.over(next(self._shards.all_inputs(epoch))))
-            with self._setup.seeds.use(Purpose.CALIBRATION, ranks.rank, epoch):
-                hvd.merge(self.model, inputs)
+            inputs = check.over(next(self._shards.all_inputs(epoch)))
+            # Of a tuple, `merge` takes the first item.
+            hvd.merge(self.model, zip(self._evaluator.seeded(inputs, ranks.rank, epoch)))
         # The score has to be that of the saved model, which has the counters of rank 0.
         entries = self.model.state_dict().items()
         hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})

@@ -108,7 +108,7 @@ def training_batch(task: Task, size: int, device: torch.device) -> Batch:
 @contextlib.contextmanager
 def trial(model: nn.Module, device: torch.device) -> Iterator[None]:
     """Run a model inside with fixed random numbers, without leaving a trace and without waiting for other ranks."""
-    with kept_random_state(device), seeded(0), local_statistics(), preserved(model, with_parameters=True):
+    with kept_random_state(device), seeded(0), local_statistics(), preserved(model, with_structure=True):
         yield
 
 
@@ -191,9 +191,12 @@ def training_title(config: TrainConfig) -> str:
     return f"task {config.task} fails on the first training samples"
 
 
-@torch.no_grad()
 def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
-    """Return the size below which the last batch of an epoch joins the one before it."""
+    """Return the size below which the last batch of an epoch joins the one before it.
+
+    Raises:
+        ValueError: the model fails on a whole training batch too.
+    """
     task = setup.task
     if task.min_batch_size > 1:
         return task.min_batch_size
@@ -203,20 +206,21 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
     def count(norm: Any, _: Any, outputs: Tensor) -> None:
         values[norm] = min(outputs[:, 0].numel(), values.get(norm, outputs.numel()))
 
-    def fails(size: int) -> bool:
-        try:
-            with trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                for norm in norms:
-                    hooks.enter_context(norm.register_forward_hook(count))
-                batch_loss(task, model, model, *training_batch(task, size, device))
-        except Exception:
-            return True
-        return False
+    def run(size: int) -> None:
+        with explained(title := training_title(setup.config)):
+            batch = training_batch(task, size, device)
+        with trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            for norm in norms:
+                hooks.enter_context(norm.register_forward_hook(count))
+            with explained(title + describe_call(model, batch[0])):
+                batch_loss(task, model, model, *batch)
 
-    # A model that fails in both cases will say why in its first step.
-    if fails(1):
-        return 1 if fails(TRIAL_SAMPLES) else 2
+    try:
+        run(1)
+    except SampleError:
+        run(max(2, setup.config.data.batch_size or 1))
+        return 2
     # A conditional layer may run later. Stored runs must keep their batches, though.
     may_run_later = len(values) < len(norms) and not setup.predates_seeding
     is_doubtful = may_run_later or any(size == 1 and norm.track_running_stats for norm, size in values.items())

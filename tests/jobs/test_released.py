@@ -65,6 +65,10 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ("095e0aa", "adamw_delayed"),
         ("9260c89", "int4"),
         ("675540c", "augmented"),
+        ("6e1bc32", "scaled_ada"),
+        ("6e1bc32", "stale"),
+        ("6e1bc32", "default"),
+        ("6e1bc32", "adamw_delayed"),
         pytest.param("675540c", "default", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "adamw_delayed", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "int4", marks=pytest.mark.exhaustive),
@@ -94,15 +98,24 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
         assert resumed[-1][entry] == pytest.approx(expected["resumed_last_record"][entry], abs=tolerance), entry
 
 
-@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c"])
+@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32"])
 def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
+    # This run has another task.
+    expected.pop("scaled_ada", None)
     shown = cli(0, "report", *(folder / name for name in expected)).check().out
     for name, run in expected.items():
         # Later expectations do not repeat the last stored record.
         last = run.get("last_stored_record") or records(folder / name)[-1]
         assert f"{100 * last['accuracy']:.2f}" in shown, shown
+
+
+def test_ranks_continue_a_run_of_format_3_with_its_attributes(train, tmp_path, monkeypatch):
+    monkeypatch.chdir(folder := shutil.copytree(ROOT / "tests/released/stored_format_3", tmp_path / "stored"))
+    train(2, "--config", "ranks/config.yaml").check()
+    expected = json.loads((folder / "expected.json").read_text())["ranks"]
+    assert records(folder / "ranks")[-1]["loss"] == pytest.approx(expected, abs=1e-5)
 
 
 def check_stored_script(run, commit, wrapper, tolerance, name="script"):

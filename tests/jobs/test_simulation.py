@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import re
 import shlex
 import shutil
 import signal
@@ -17,6 +18,7 @@ import yaml
 from harness import ROOT, SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, records
 
 from hvd_gossip.train import norms
+from hvd_gossip.train.records.checkpoint import Position
 
 EXACT = ("epoch", "step", "lr", "neighbors_per_step")
 EVALUATED = {
@@ -115,11 +117,13 @@ def test_an_interrupted_simulation_says_so_and_goes_on(start_cli, tmp_path):
     process.send_signal(signal.SIGINT)
     job = finish(process)
     assert job.status == 130
-    assert job.err.strip() == "hvd-gossip: interrupted. Run the same command again to resume from the last checkpoint."
+    assert "interrupted" in job.err and "Ctrl-C again quits" in job.err
+    saved = re.search(r"after (\d+) of 400 epochs and (\d+) steps, saved in .* again to resume", job.out)
+    assert newest_checkpoint(run).name == Position(int(saved[1]), int(saved[2])).folder
 
 
 def wait_for_an_epoch(run: Path, process) -> None:
-    while process.poll() is None and not (run / "metrics.jsonl").exists():
+    while process.poll() is None and not any(run.glob("norms/*.h5")):
         time.sleep(0.05)
 
 

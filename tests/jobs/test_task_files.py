@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import re
+import signal
+import time
+
 import pytest
-from harness import SCRIPTS, check_refusals, records
+from harness import ROOT, SCRIPTS, SMALL, check_refusals, finish, ranks_of, records, start
 from image_folders import TINY, write_photographs
 
 TASK = (SCRIPTS / "points_task.py").read_text()
@@ -60,3 +65,80 @@ def test_a_truncated_training_image_is_named_in_one_line(train, tmp_path, n, wor
     job = train(n, *options, "--run", tmp_path / "run")
     assert job.status == 2 and "Traceback" not in job.err, job.text
     assert job.err.count(f"{path} is not a readable image") == 1
+
+
+PICTURES = """
+import torch
+from torch import nn
+from hvd_gossip.tasks import Recipe, Task
+
+class Pictures:
+    def __len__(self):
+        return 64
+    def __getitem__(self, index):
+        return dict(input=torch.full((3, 300, 300), index % 2 - 0.5), label=index % 2)
+
+def task(folder):
+    models = {"net": lambda: nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(3, 2))}
+    collate = lambda rows: dict(torch.utils.data.default_collate(rows), hook=lambda: 0 if len(rows) == 4 else 1)
+    options = dict(recipe=Recipe(1, 4), test_batch_size=64, collate_fn=collate if folder else None)
+    return Task("pictures", Pictures(), Pictures(), models, "synthetic", **options)
+"""
+
+
+@pytest.fixture
+def pictures(tmp_path):
+    (tmp_path / "pictures.py").write_text(PICTURES)
+    return ["train", "--task", tmp_path / "pictures.py", "--data.workers", 1, "--run", tmp_path / "run"]
+
+
+def test_workers_do_without_room_in_shared_memory(pictures, tmp_path):
+    """A test batch has 69 MB, and Docker's /dev/shm 64."""
+    small = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=64m tmpfs /dev/shm && exec "$@"', "sh"]
+    if finish(start(0, *small, "true")).status:
+        pytest.skip("this system does not let a user mount a file system in a namespace")
+    job = finish(start(0, *small, "mpirun", "--allow-run-as-root", "-n", 2, "hvd-gossip", *pictures)).check()
+    assert "go through a pipe" in job.err and records(tmp_path / "run")[0]["accuracy"] == 1
+
+
+def test_a_batch_that_a_worker_cannot_send_ends_the_job_with_advice(cli, pictures):
+    job = cli(2, *pictures, "--data.folder", "lambda")
+    assert job.status == 2 and "Traceback" not in job.err, job.text
+    assert "cannot send its batch" in job.err and "--data.workers 0" in job.err
+
+
+def test_workers_start_under_a_long_temporary_folder(pictures, tmp_path):
+    (folder := tmp_path / ("long" * 25)).mkdir()
+    finish(start(1, "hvd-gossip", *pictures, TMPDIR=str(folder))).check()
+    assert records(tmp_path / "run")[0]["accuracy"] == 1
+
+
+@pytest.mark.parametrize("name", ["bert", "packed", "two inputs"])
+@pytest.mark.sampled(3)
+def test_structured_batches_pass_through_workers_and_balanced_shards(commands, tmp_path, name):
+    if name == "bert":
+        pytest.importorskip("transformers")
+    options = ["train", "--task", ROOT / "tests/model_zoo.py", "--data.folder", name, "--algorithm", "allreduce"]
+    runs = {
+        "plain": [],
+        "workers": ["--data.workers", 1],
+        "balanced": ["--data.sharding", "balanced", "--data.workers", 1],
+    }
+    options += ["--allreduce_backend", "mpi"]
+    commands(2, *([*options, *more, "--run", tmp_path / run] for run, more in runs.items())).check()
+    assert records(tmp_path / "workers") == records(tmp_path / "plain")
+    assert records(tmp_path / "balanced")[-1]["loss"] == pytest.approx(records(tmp_path / "plain")[-1]["loss"], rel=0.2)
+
+
+def test_ctrl_c_under_mpirun_names_the_last_checkpoint(tmp_path):
+    run = tmp_path / "run"
+    process = start(2, "hvd-gossip", "train", *SMALL, "--epochs", 4000, "--run", run)
+    while process.poll() is None and not any(run.glob("checkpoints/*/manifest.json")):
+        time.sleep(0.05)
+    # This is what mpirun sends after Ctrl-C. It would also kill the ranks before a loaded machine lets them react.
+    for rank in ranks_of(process):
+        os.kill(rank, signal.SIGTERM)
+    job = finish(process)
+    assert re.search(r"interrupted. The last checkpoint is from \d+ of 4000 epochs .* again to resume", job.err), (
+        job.text
+    )

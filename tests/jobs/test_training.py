@@ -290,7 +290,7 @@ def test_a_final_merge_saves_one_model_and_reports_both_metrics(train, tmp_path)
         if name.endswith(("weight", "bias")):
             torch.testing.assert_close(value, (ranks[0][name] + ranks[1][name]) / 2, rtol=1e-6, atol=1e-7)
     assert any(not torch.equal(ranks[0][name], ranks[1][name]) for name in merged if name.endswith("weight"))
-    train(2, *options, "--run", again).check()
+    train(2, *options, "--merge", "false", "--run", again).check()
     assert not (again / "merged.pt").exists()
     train(2, *options, "--merge", "true", "--run", again).check()
     assert json.loads((again / "merged.json").read_text()) == record

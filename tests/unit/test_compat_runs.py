@@ -208,10 +208,18 @@ def test_a_run_goes_on_after_an_option_was_added(enter, monkeypatch):
     ],
 )
 def test_a_new_run_starts_from_the_mean_of_a_stored_one(run, norm):
-    model, options = tasks.load("digits").models["cnn"](), TrainConfig(model="cnn")
-    momenta = initial_model.load(model, dataclasses.replace(options, init_from=str(RELEASED / run)))
+    task = tasks.load("digits")
+    model = task.models["cnn"]()
+    momenta = initial_model.load(model, TrainConfig(model="cnn", init_from=str(RELEASED / run)), task).optimizer
     assert torch.nn.utils.parameters_to_vector(model.parameters()).norm().item() == pytest.approx(norm, abs=1e-4)
     assert momenta.keys() == dict(model.named_parameters()).keys()
+
+
+def test_a_simulation_of_format_3_continues_with_its_attributes(enter):
+    enter("stored_format_3")
+    main(["simulate", "--config=simulated/config.yaml"])
+    expected = json.loads(Path("expected.json").read_text())["simulated"]
+    assert log.read(Path("simulated/metrics.jsonl"))[-1]["loss"] == pytest.approx(expected, abs=1e-5)
 
 
 def test_a_number_of_the_parser_is_read_as_a_plain_one():

@@ -46,7 +46,9 @@ def check(path: str, thing, released: list | None) -> None:
     assert order in (now, now[:position] + moved.split()), path
 
 
-@pytest.mark.parametrize("release", ["0c97a42", "502d5da", "d3c5e6e", "2d6ca6c", "095e0aa", "9260c89", "675540c"])
+@pytest.mark.parametrize(
+    "release", ["0c97a42", "502d5da", "d3c5e6e", "2d6ca6c", "095e0aa", "9260c89", "675540c", "6e1bc32"]
+)
 def test_released_calls_bind(release: str) -> None:
     released = json.loads((FOLDER / f"api_{release}.json").read_text())
     for path, arguments in released["api"].items():

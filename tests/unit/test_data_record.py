@@ -37,7 +37,7 @@ def test_a_run_tells_and_stores_its_data_even_without_progress(tmp_path, data, c
     config = TrainConfig("characters", "tdnn", n=1, epochs=1, run=str(tmp_path / "run"), progress="none", data=options)
     folder = simulate(config)
     lines = [f"{folder}: 4 classes: '\\n' ' ' a b", f"{folder}: test set (chosen with --data.test): b.txt"]
-    assert capsys.readouterr().out.splitlines() == lines
+    assert capsys.readouterr().out.splitlines() == [*lines, f"model: {folder}/merged.pt"]
     stored = json.loads((folder / "data.json").read_text())
     assert (stored["classes"], stored["test"]) == (["\n", " ", "a", "b"], ["b.txt"])
     options.test = "c.txt"

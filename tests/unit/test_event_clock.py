@@ -370,7 +370,7 @@ def test_fast_replicas_take_more_of_a_shared_order():
     replicas = backend("adpsgd", data=DataConfig(sharding="dynamic"))
     (passes,) = replicas._passes
     order = passes._order
-    assert sorted(index for batch in order for index in batch) == list(range(len(replicas._task.train)))
+    assert sorted(index for batch in order for index in batch) == list(range(len(replicas.task.train)))
     train_epoch(replicas, 0)
     assert replicas.steps_per_epoch == -(-len(order) // 4)
     passes.set(0, 0)

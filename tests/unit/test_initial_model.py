@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -10,9 +11,11 @@ import torch
 from hvd_gossip.train import TrainConfig, run, setup
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.simulated import SimulatedBackend
+from hvd_gossip.train.backends.stored_mean import read_mean
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.train.records import checkpoint
 
+RELEASED = Path(__file__).parents[1] / "released"
 MORE_CLASSES = (Path(__file__).with_name("scripts") / "more_classes_task.py").read_text()
 
 
@@ -90,12 +93,19 @@ def test_a_run_without_a_model_is_refused_with_the_reason(tmp_path: Path, record
         started(old)
 
 
-@pytest.mark.parametrize("holds_frozen", [False, True])
-def test_momenta_find_their_parameters_beside_frozen_ones(holds_frozen):
-    model = torch.nn.Sequential(torch.nn.Linear(2, 3).requires_grad_(False), torch.nn.Linear(3, 1))
-    optimizer = torch.optim.SGD((model if holds_frozen else model[1]).parameters(), lr=0.1, momentum=0.9)
-    model(torch.ones(2)).backward()
-    optimizer.step()
-    state = initial_model.mean_optimizer_state(model, [optimizer.state_dict()])
-    assert list(state) == ["1.weight", "1.bias"]
-    assert torch.equal(state["1.weight"]["momentum_buffer"], model[1].weight.grad)
+@pytest.mark.parametrize("has_norms", [False, True])
+def test_momenta_of_format_2_find_their_parameters_among_buffers(tmp_path, has_norms):
+    ignored = shutil.ignore_patterns("" if has_norms else "norms")
+    stored = shutil.copytree(RELEASED / "stored_6e1bc32/default", tmp_path / "run", ignore=ignored)
+    _, place = initial_model.newest(stored)
+    state = read_mean(place, lambda: pytest.fail("the checkpoint of ranks needs no model")).optimizer
+    assert list(state) == [f"{layer}.{kind}" for layer in (0, 1, 4) for kind in ("weight", "bias")]
+    momenta = [saved["replicas"]["optimizer"]["state"][4]["momentum_buffer"] for saved in checkpoint.read_files(place)]
+    torch.testing.assert_close(state["4.weight"]["momentum_buffer"], sum(momenta) / 4)
+
+
+def test_a_simulated_probe_of_format_2_gets_its_backbone_from_the_run_before_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(RELEASED / "probe_6e1bc32", tmp_path / "stored"))
+    options = {"model": "probe", "init_from": "probe", "seed": 9, "run": "longer", "progress": "none"}
+    found = torch.load(run.simulate(TrainConfig("probe.py", n=3, **options)) / "merged.pt")
+    torch.testing.assert_close(found["0.weight"], torch.load("pretrained/merged.pt")["0.weight"])

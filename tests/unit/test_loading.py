@@ -1,5 +1,6 @@
 """The input pipeline, and the time of an epoch: who reads what, with which random numbers, and how often."""
 
+import pickle
 import signal
 import time
 from pathlib import Path
@@ -113,8 +114,7 @@ def test_a_buffer_is_used_again_only_when_its_tensor_and_all_views_are_gone():
     buffers = BatchBuffers()
 
     def send(tensor):
-        function, arguments = buffers((tensor,))[0].__reduce__()
-        return function(*arguments)
+        return pickle.loads(pickle.dumps(buffers((tensor,)))).batch[0]
 
     images = torch.rand(4, 3, 32, 32).bfloat16().contiguous(memory_format=torch.channels_last)
     assert len({send(images).data_ptr() for _ in range(20)}) == 1
@@ -127,6 +127,17 @@ def test_a_buffer_is_used_again_only_when_its_tensor_and_all_views_are_gone():
     assert len(buffers.received) == MAX_BUFFERS
 
 
+def test_a_batch_keeps_its_structure_on_its_way_and_when_it_is_pinned(monkeypatch):
+    monkeypatch.setattr(torch.Tensor, "pin_memory", torch.Tensor.neg)
+    buffers = BatchBuffers()
+    large = torch.ones(20 << 20)
+    delivery = pickle.loads(pickle.dumps(buffers(({"pair": (large, large[:2]), "names": ["a"]}, ()))))
+    inputs, targets = delivery.pin_memory().batch
+    assert (type(inputs["pair"]), inputs["names"], targets) == (tuple, ["a"], ())
+    assert torch.equal(inputs["pair"][0], -large) and inputs["pair"][1].tolist() == [-1, -1]
+    assert not buffers.received
+
+
 def test_workers_fit_the_cores_and_the_shared_memory(monkeypatch):
     monkeypatch.setattr(device, "within_quota", int)
     monkeypatch.setattr(device, "usable_cores", lambda: 14)
@@ -135,13 +146,13 @@ def test_workers_fit_the_cores_and_the_shared_memory(monkeypatch):
     assert loading.fit_workers(12, 6, 1) == 0
     monkeypatch.setattr("sys.argv", ["bin/hvd-gossip"])
     for free, expected in [(1 << 40, [0, 6, 12]), (64 << 20, [0, 0, 0])]:
-        monkeypatch.setattr(loading.shutil, "disk_usage", lambda _, free=free: SimpleNamespace(free=free))
+        monkeypatch.setattr("shutil.disk_usage", lambda _, free=free: SimpleNamespace(free=free))
         assert [loading.fit_workers(12, spare, 6) for spare in (-1, 6, 40)] == expected
 
 
 @pytest.mark.parametrize(("n", "each"), [(2, 300), (6, 128)])
 def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, capsys, n, each):
-    options = [f"--data.folder={write_cifar('.', test=600)}", f"-n={n}", "--epochs=1"]
+    options = [f"--data.folder={write_cifar('.', test=600)}", f"-n={n}", "--epochs=1", "--merge=false"]
     [whole] = simulate("whole", *options, "--evaluate=all")
     read = []
     scored = []

@@ -161,7 +161,7 @@ def test_a_run_does_not_go_on_with_another_training_set(capsys):
 @pytest.mark.slow
 def test_a_run_without_checkpoints_stays_done(capsys):
     simulate(run="whole")
-    simulate(keep_checkpoints=0, evaluate="averaged")
+    simulate(keep_checkpoints=0, evaluate="averaged", merge=False)
     assert not list(Path("run/checkpoints").iterdir()) and results("run") == results("whole")
     (*_, short), (*_, whole) = (log.read(Path(run, "metrics.jsonl")) for run in ("run", "whole"))
     assert short["loss"] == whole["loss"] and "loss_replicas" not in short

@@ -21,6 +21,7 @@ options:                  # for all runs
   lr: {warmup_epochs: 0.25}
   evaluate: averaged
   keep_checkpoints: 0
+  merge: false
   clock:                  # the machine
     parameters: 124e6
     compute_time: lognormal:mean=0.5,sigma=0.1

@@ -19,4 +19,5 @@ options:
   data: {batch_size: 4}
   evaluate: averaged
   keep_checkpoints: 0
+  merge: false
 launch: "hvd-gossip simulate -n {n} {options}"

@@ -104,7 +104,8 @@ class Run:
     def arguments(self) -> list[str]:
         """Of `hvd-gossip`."""
         tuning = f"--data.validation {VALIDATION_PART} --evaluate averaged" if self.seed == TUNING_SEED else ""
-        own = f"--lr.base {self.rate / self.n:.4g} --seed {self.seed} {tuning} --keep_checkpoints 0 --run {self.folder}"
+        own = f"--lr.base {self.rate / self.n:.4g} --seed {self.seed} {tuning} --run {self.folder}"
+        own += " --keep_checkpoints 0 --merge false"
         return f"simulate -n {self.n} {self.options} {own}".split()
 
     @property

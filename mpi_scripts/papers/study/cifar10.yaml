@@ -27,4 +27,5 @@ options:
   evaluate: averaged
   evaluate_every: 2
   keep_checkpoints: 0
+  merge: false
 launch: "hvd-gossip simulate -n {n} {options}"

@@ -23,4 +23,5 @@ options:
   evaluate: averaged
   evaluate_every: 3
   keep_checkpoints: 0
+  merge: false
 launch: "hvd-gossip simulate -n {n} {options}"

@@ -15,4 +15,5 @@ options:
   lr: {warmup_epochs: 0.25}
   evaluate: averaged
   keep_checkpoints: 0
+  merge: false
 launch: "hvd-gossip simulate -n {n} {options}"

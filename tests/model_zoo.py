@@ -175,6 +175,16 @@ class Hooked(Layer):
         return x + self.features.pop()
 
 
+class FreezesLater(Layer):
+    steps = 0
+
+    def forward(self, x):
+        self.steps += self.training
+        if self.steps == 2:
+            self.linear.bias.requires_grad_(False)
+        return x + self.linear(x)
+
+
 class Cache(nn.Module):
     """A table that grows, as those of rotary embeddings do."""
 
@@ -205,7 +215,7 @@ LAYERS = {
         kind.__name__: kind
         for kind in (
             FrozenNorm, SharedNorm, TrainingOnlyNorm, Tied, Conditional, LayerDrop, Reassigned, InPlace, WarmUp,
-            ExtraState, Teacher, Clamped, Listed, Masked, Hooked, Cache, Recomputed,
+            ExtraState, Teacher, Clamped, Listed, Masked, Hooked, FreezesLater, Cache, Recomputed,
         )
     },
 }  # fmt: skip

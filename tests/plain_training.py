@@ -52,6 +52,8 @@ def train_plainly(name, n):
     task = model_zoo.task(name)
     models = [new_model(task) for _ in range(n)]
     optimizers = [torch.optim.SGD(m.parameters(), RECIPE.lr, 0.9, weight_decay=RECIPE.weight_decay) for m in models]
+    names = [key for key, _ in models[0].named_parameters()]
+    trained = {key for key, parameter in models[0].named_parameters() if parameter.requires_grad}
     states = [torch.manual_seed(seed_of(SEED, rank)).get_state() for rank in range(n)]
     weights = torch.from_numpy(schedule("ring", n)(0).matrix().toarray())
     epochs = ([batches_of(task, n, rank, epoch) for rank in range(n)] for epoch in range(RECIPE.epochs))
@@ -63,8 +65,8 @@ def train_plainly(name, n):
                 model_zoo.plain_loss(name, models[rank], samples).backward()
             optimizers[rank].step()
             states[rank] = torch.get_rng_state()
-        for parameters in zip(*(model.parameters() for model in models), strict=True):
-            if parameters[0].requires_grad:
+        for key, parameters in zip(names, zip(*(model.parameters() for model in models), strict=True), strict=True):
+            if key in trained:
                 mixed = torch.tensordot(weights, torch.stack(parameters).detach(), 1)
                 for parameter, value in zip(parameters, mixed, strict=True):
                     parameter.data = value.clone()

@@ -29,7 +29,7 @@ class Template:
     def __init__(self, model: nn.Module, trained: Mapping[str, Tensor]) -> None:
         self._model = model
         self._trained = trained
-        self._frozen = {name: p for name, p in model.named_parameters() if name not in trained and not p.requires_grad}
+        self._frozen = {id(p): name for name, p in model.named_parameters() if name not in trained}
         self._buffers = dict(model.named_buffers())
         names = {id(buffer): name for name, buffer in self._buffers.items()}
         holders = map(own_buffers, model.modules())
@@ -72,7 +72,7 @@ class Template:
                 parameter.grad = gradient
             changes[:] = self._snapshot.restore()
             torch.clear_autocast_cache()
-        if thawed := next((name for name, parameter in self._frozen.items() if parameter.requires_grad), None):
+        if thawed := next(filter(None, (self._frozen.get(id(c.target)) for c in changes if c.content is True)), None):
             raise ValueError(
                 f"The model unfreezes {thawed!r} during training, but the simulator trains a fixed set of parameters. "
                 "Train on ranks, or simulate each stage as a run of its own."

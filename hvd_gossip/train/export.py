@@ -63,8 +63,8 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
     mean = read_mean(place, lambda: initial_model.first_model(config, load_task()))
     record: dict[str, Any] = {"epoch": position.epoch}
     try:
-        if edited := edited_files(run, config.task):
-            raise ValueError(f"{', '.join(edited)} has changed since the run began.")
+        if edited := edited_files(run, load_task().files):
+            raise ValueError(f"{', '.join(edited)} has changed since the run was trained.")
         state, record, score = evaluate(config, load_task(), mean, position)
         print(score)
     except ValueError as error:

@@ -158,7 +158,7 @@ class Trainer:
                 return self.folder
             self._resume()
             was_done = state.epoch >= self.epochs
-            from_first(self.group, lambda: record_edit(self.folder, self.task, will_train=not was_done))
+            is_edited = from_first(self.group, lambda: record_edit(self.folder, self.task, will_train=not was_done))
             self.group.run_collectively(lambda: recorder.open(state.epoch))
             self._interruptions = Interruptions(
                 lambda: self.group.rank == 0,
@@ -178,7 +178,8 @@ class Trainer:
                 recorder.close()
                 if state.epoch < self.epochs:
                     return None
-                if was_done and from_first(self.group, self._keeps_model):
+                # Another code than the one that was trained would give the model a wrong score and wrong statistics.
+                if was_done and (is_edited or from_first(self.group, self._keeps_model)):
                     self._show_kept_model()
                 elif config.merge is not False:
                     self._merge()
@@ -192,8 +193,12 @@ class Trainer:
         return is_current(self.folder / MERGED, self.epochs)
 
     def _show_kept_model(self) -> None:
-        if self.group.rank == 0 and (self.folder / MERGED).exists():
+        if self.group.rank:
+            return
+        if (self.folder / MERGED).exists():
             print(f"model: {self.folder / MERGED}", flush=True)
+        elif self.config.merge is not False and complete_checkpoints(self._checkpoints.folder):
+            print(f"model: not written; use hvd-gossip export {self.folder}", flush=True)
 
     def _merge(self) -> None:
         """Write the mean of all replicas and its score to the run folder."""

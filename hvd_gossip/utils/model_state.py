@@ -52,7 +52,8 @@ class Change(NamedTuple):
     Attributes:
         path: where the object is, such as "encoder.queue". The path of an object's attributes ends in a dot.
         target: the object.
-        content: the entries that differ, for a dictionary, and otherwise the result of `read`.
+        content: the entries that differ, for a dictionary, and otherwise the result of `read`. A bool is the
+            `requires_grad` of a parameter.
     """
 
     path: str
@@ -86,6 +87,7 @@ class Snapshot:
         self.objects: dict[str, Any] = {}
         self._containers: list[Change] = []
         self._values: list[Change] = []
+        self._flags: list[Change] = []
         self._walk(model, set(map(id, ignored)))
         if not with_structure:
             self._containers = [saved for saved in self._containers if not STRUCTURE.search(saved.path)]
@@ -102,6 +104,9 @@ class Snapshot:
                 continue
             seen.add(id(value))
             self.objects[path] = value
+            if isinstance(value, nn.Parameter):
+                self._flags.append(Change(f"{path}/requires_grad", value, value.requires_grad))
+                self.objects[self._flags[-1].path] = value
             children: Iterable[tuple[Any, Any]] = ()
             if isinstance(value, dict):
                 self._containers.append(Change(path, value, dict(value)))
@@ -134,6 +139,7 @@ class Snapshot:
     def _differences(self) -> list[tuple[Change, Change]]:
         """Return the old and the new content of each object that has changed."""
         found = [(old, read(old.target)) for old in self._values if not has_content(old.target, old.content)]
+        found += [(old, not old.content) for old in self._flags if old.target.requires_grad != old.content]
         # One comparison of all items is several times faster than one for each container.
         has_lengths = list(map(len, self._views)) == self._lengths
         if not has_lengths or not all(map(is_, chain.from_iterable(self._views), self._items)):
@@ -252,7 +258,9 @@ def write(target: Any, content: Any) -> None:
         target.clear()
         target.update(content)
     elif isinstance(target, Tensor):
-        if (target.shape, target.dtype) == (content.shape, content.dtype):
+        if isinstance(content, bool):
+            target.requires_grad_(content)
+        elif (target.shape, target.dtype) == (content.shape, content.dtype):
             target.data.copy_(content)
         else:
             target.data = content.clone()

@@ -7,7 +7,7 @@ import warnings
 import pytest
 import torch
 from model_zoo import LAYERS, WIDTH
-from plain_training import zoo_config
+from plain_training import stopped_in_second_epoch, zoo_config
 from pretended_cuda import pretended_cuda
 from torch import nn
 
@@ -128,6 +128,17 @@ def test_momentum_finds_its_tensors_after_a_layer_is_added(here, trainer):
     expected = sum(state[4]["momentum_buffer"] for state in saved) / here.size
     torch.testing.assert_close(backend.optimizer.state[backend.model.b.weight]["momentum_buffer"], expected)
     assert backend.optimizer.state[backend.model.new.weight].get("momentum_buffer") is None
+
+
+def test_a_parameter_that_the_model_has_frozen_stays_frozen_after_resuming(here, folder):
+    def build():
+        return run.build_trainer(zoo_config("FreezesLater", here.size, folder / "run"), here)
+
+    with stopped_in_second_epoch():
+        build().run()
+    resumed = build()
+    resumed.run()
+    assert not resumed.backend.model[1].linear.bias.requires_grad
 
 
 def test_all_ranks_refuse_a_model_that_no_longer_fits(trainer):

@@ -5,12 +5,11 @@ from __future__ import annotations
 import dataclasses
 import json
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hvd_gossip.tasks import DataSummary, Task
-from hvd_gossip.tasks.source_files import changed_files, source_digests
-from hvd_gossip.tasks.user_task import check_file
+from hvd_gossip.tasks.source_files import changed_files
 from hvd_gossip.train.records.run_folder import ABOUT, has_begun, read_about, write_about
 from hvd_gossip.utils.files import write
 
@@ -100,31 +99,31 @@ def check_same_data(folder: Path, task: Task) -> None:
         warnings.warn(message, stacklevel=2)
 
 
-def edited_files(folder: Path, task: str) -> list[str]:
-    """Return the files of a task whose code is no longer what a run began with, as far as the run has recorded it."""
-    before = read_about(folder)["task"].get("files") if has_begun(folder) else None
-    if not before:
-        return []
-    now = source_digests(check_file(task))
+def edited_files(folder: Path, files: Mapping[str, str] | None) -> list[str]:
+    """Return the files of a task whose code is not what a run has last trained, as far as the run has recorded it."""
+    stored = read_about(folder)["task"] if has_begun(folder) else {}
+    before = stored.get("later_files") or stored.get("files")
     # The task file may have been renamed.
-    return [] if sorted(before.values()) == sorted(now.values()) else changed_files(before, now)
+    if not before or not files or sorted(before.values()) == sorted(files.values()):
+        return []
+    return changed_files(before, files)
 
 
-def record_edit(folder: Path, task: Task, will_train: bool) -> None:
-    """Warn if the task file has changed since a run began, and note it in about.json if training goes on with it."""
-    about = read_about(folder)
-    before = about["task"].get("files")
-    if not before or not task.files or not (edited := changed_files(before, task.files)):
-        return
+def record_edit(folder: Path, task: Task, will_train: bool) -> bool:
+    """Return whether the task file has been edited. Warn of it, and note it in about.json if training goes on."""
+    if not (edited := edited_files(folder, task.files)):
+        return False
     effect = "The remaining epochs use the new code" if will_train else "Its results are those of the old code"
     warnings.warn(
-        f"{folder}: {', '.join(edited)} has changed since the run began. {effect}. To train the new code from the "
-        "start, choose another folder with --run.",
+        f"{folder}: {', '.join(edited)} has changed since the run was trained. {effect}. To train the new code from "
+        "the start, choose another folder with --run.",
         stacklevel=2,
     )
     if will_train:
+        about = read_about(folder)
         about["task"]["later_files"] = task.files
         write_about(folder, about)
+    return True
 
 
 def stored_test_set(folder: Path) -> object:

@@ -3,6 +3,7 @@
 import contextlib
 import random
 import sys
+import warnings
 from collections import deque
 from pathlib import Path
 
@@ -185,6 +186,36 @@ class FreezesLater(Layer):
         return x + self.linear(x)
 
 
+class Scripted(nn.Module):
+    def __init__(self):
+        super().__init__()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            self.inner = torch.jit.script(nn.BatchNorm1d(WIDTH))
+
+    def forward(self, x):
+        return self.inner(x)
+
+
+class Resized(nn.Module):
+    """A buffer that gets its shape in the first pass, as those of quantization's observers do."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("largest", torch.zeros(1))
+
+    def forward(self, x):
+        if self.training:
+            if len(self.largest) < WIDTH:
+                self.largest.resize_(WIDTH).zero_()
+            self.largest.copy_(torch.maximum(self.largest, x.detach().abs().amax(0)))
+        return x / (1 + self.largest)
+
+    def _load_from_state_dict(self, state, prefix, *others):
+        self.largest.resize_(state[f"{prefix}largest"].shape)
+        super()._load_from_state_dict(state, prefix, *others)
+
+
 class Cache(nn.Module):
     """A table that grows, as those of rotary embeddings do."""
 
@@ -216,6 +247,7 @@ LAYERS = {
         for kind in (
             FrozenNorm, SharedNorm, TrainingOnlyNorm, Tied, Conditional, LayerDrop, Reassigned, InPlace, WarmUp,
             ExtraState, Teacher, Clamped, Listed, Masked, Hooked, FreezesLater, Cache, Recomputed,
+            Scripted, Resized,
         )
     },
 }  # fmt: skip

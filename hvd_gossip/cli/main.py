@@ -98,6 +98,8 @@ def main(argv: Sequence[str] | None = None) -> None:
 def prepare_output() -> None:
     """Let warnings take one line, and let no letter end the program that the terminal's encoding lacks."""
     warnings.formatwarning = format_warning
+    # vmap asks the user to file an issue for each operator that it computes replica by replica.
+    warnings.filterwarnings("ignore", message="There is a performance drop because we have not yet implemented")
     if not is_first_rank():
         warnings.filterwarnings("ignore", message=f".*{KEEPS_WORKING}")
     if isinstance(sys.stdout, io.TextIOWrapper):

@@ -164,7 +164,8 @@ class Gradients:
         if any(stack.changes) or any(map(has_tensor_hooks, stack.trained.values())):
             raise LostEffectError("replicas have state of their own, or parameters have hooks")
         before = {name: value.clone() for name, value in stack.point(part.rows).items()}
-        buffers = {name: value.clone() for name, value in stack.module_buffers_of(part.rows).items()}
+        # A buffer that is resized reaches into the rows of other replicas.
+        buffers = {name: value.clone() for name, value in stack.module_buffers.items()}
         snapshot = Snapshot(stack.model, [*stack.trained.values(), *stack.model.buffers()])
         stack.has_lost_assignment = False
         try:
@@ -173,14 +174,15 @@ class Gradients:
                 if not are_python_generators_unused(0):
                     raise LostEffectError("the model draws random numbers from NumPy or Python")
             if stack.has_lost_assignment:
-                raise LostEffectError("the forward pass assigns a buffer")
+                raise LostEffectError("the forward pass assigns or resizes a buffer")
             if changes := snapshot.changes():
                 raise LostEffectError(f"the forward pass changes {readable(changes[0].path) or 'an attribute'}")
         except Exception as error:
             snapshot.restore()
-            for stacked, saved in ((stack.parameters, before), (stack.module_buffers, buffers)):
-                for name, value in saved.items():
-                    stacked[name][part.rows] = value
+            for name, value in before.items():
+                stack.parameters[name][part.rows] = value
+            for name, value in buffers.items():
+                stack.module_buffers[name].copy_(value)
             if isinstance(error, LostEffectError):
                 raise
             if self.chunk and isinstance(error, RuntimeError):
@@ -203,7 +205,7 @@ class Gradients:
     @torch.no_grad()
     def _write(self, rows: Any, gradients: Sequence[Tensor | None]) -> None:
         for view, gradient in zip(self.views, gradients, strict=True):
-            view[rows] = 0 if gradient is None else gradient
+            view[rows] = 0 if gradient is None else gradient.to_dense()
         self.present[rows] = self.present.new_tensor([gradient is not None for gradient in gradients])
 
 

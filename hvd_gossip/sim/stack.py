@@ -6,6 +6,7 @@ import copy
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from itertools import chain
 from operator import is_not
 from typing import Any, TypeAlias
 
@@ -19,7 +20,7 @@ from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.sim.saved_replicas import saved_replicas, stacked_view
 from hvd_gossip.sim.template import Template
-from hvd_gossip.utils.batches import call_model
+from hvd_gossip.utils.batches import call_model, copy_batch
 from hvd_gossip.utils.model_state import Change, Snapshot
 from hvd_gossip.utils.saved_state import check_same_tensors, decode_changes, encode_changes
 
@@ -45,7 +46,7 @@ class Stack:
         parameters: views into `buffers` of shape `[n, *shape]`, by name.
         module_buffers: the module buffers of shape `[n, *shape]`, by name.
         changes: what else each replica has changed in the model.
-        has_lost_assignment: whether the model has assigned a buffer or parameter in `call`, which does not keep it.
+        has_lost_assignment: whether the model has assigned or resized a tensor in `call`, which does not keep that.
 
     Raises:
         ValueError: n is less than 1, or the model has no trainable parameters.
@@ -115,7 +116,9 @@ class Stack:
     def call_with(self, given_tensors: Mapping[str, Tensor], /, *inputs: Any, **named: Any) -> Any:
         """Do `call` with parameters and buffers in one dictionary, and with keyword arguments of any name."""
         tensors = dict(given_tensors)
+        shapes = [tensor.shape for tensor in tensors.values()]
         outputs = functional_call(self.model, tensors, inputs, named)
+        self.has_lost_assignment |= shapes != [getattr(tensor, "shape", None) for tensor in tensors.values()]
         self.has_lost_assignment |= any(map(is_not, tensors.values(), given_tensors.values()))
         return outputs
 
@@ -183,7 +186,7 @@ class Stack:
             outputs = []
             for index in range(self.n)[rows]:
                 with self.use(index, template) as model:
-                    outputs.append(call_model(model, model, inputs))
+                    outputs.append(call_model(model, model, copy_batch(inputs)))
             return torch.stack(outputs)
 
         def run(parameters: Mapping[str, Tensor], state: Mapping[str, Tensor]) -> Any:
@@ -213,7 +216,7 @@ class Stack:
     def consensus_distance(self) -> float:
         r"""Return `sqrt((1/n) sum_i ||x_i - x_mean||^2)` over all parameters, summed in float64."""
         total = 0.0
-        for buffer in self.buffers:
+        for buffer in (*self.buffers, *self._changed_frozen()):
             dtype = torch.complex128 if buffer.is_complex() else torch.float64
             for piece in buffer.split(max(1, (1 << 20) // self.n), dim=1):
                 value = piece.to(dtype)
@@ -221,6 +224,13 @@ class Stack:
                 value = subtract(value, value[0])
                 total += float((value - value.mean(dim=0)).abs().square().sum())
         return (total / self.n) ** 0.5
+
+    def _changed_frozen(self) -> Iterator[Tensor]:
+        """Yield each frozen parameter that some replica has changed, as `[n, values]`."""
+        values = [{c.target: c.content for c in own if isinstance(c.target, nn.Parameter)} for own in self.changes]
+        for parameter in dict.fromkeys(chain(*values)):
+            rows = (own.get(parameter) for own in values)
+            yield torch.stack([(row if isinstance(row, Tensor) else parameter).detach().flatten() for row in rows])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the parameters, module buffers and changed attributes of all replicas, with their names."""

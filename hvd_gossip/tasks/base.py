@@ -241,7 +241,7 @@ class Task:
         source: where the data and the recipe come from.
         loss: a function that maps outputs and targets to the mean loss of the batch. If the batch is a dict, it takes
             the place of the targets, and the default is the model's own loss.
-        metric: the evaluation metric. For dicts, the default is the loss unless the model is a classifier.
+        metric: the evaluation metric. In a task file, the default is the loss unless the model is a classifier.
         target: the value of the metric that training should reach, or None.
         labels: int64 labels of shape [training samples], used to create non-IID shards. None for unlabeled data.
         augment: a function that takes a batch of training inputs and a generator and returns randomly augmented

@@ -265,7 +265,7 @@ def temporary_mean(
         reshard(model)
         for held, name, buffer in places:
             # A forward pass may have assigned a new tensor. One of another shape is a cache that has grown.
-            if (now := held.get(name)) is not None and now.shape == buffer.shape:
+            if name in held and getattr(held[name], "shape", None) == buffer.shape:
                 held[name] = buffer
         with torch.no_grad():
             for index, (tensor, value) in enumerate(zip(changed, own, strict=True)):

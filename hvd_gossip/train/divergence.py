@@ -29,6 +29,8 @@ RECENT_STEPS = 8
 EXPLOSION = 1e4
 WORSENING = 10
 """Factors over the first loss, or over 1 if that is smaller, at which a run has diverged or ends with a warning."""
+APART = 1e-3
+"""A consensus distance that rounding does not explain."""
 FAR_WORSE = 0.1
 """The difference between the averaged model and its replicas that gets a warning, for a metric in percent."""
 
@@ -167,6 +169,12 @@ class DivergenceCheck:
             return
         self._warn_of_test_set(record)
         self.warn_of_average(record)
+        if self._setup.algorithm.centralized and record["consensus_distance"] > APART:
+            self._warn(
+                "apart",
+                f"The replicas differ under allreduce (consensus distance {record['consensus_distance']:.3g}), which "
+                "averages only gradients. The model probably writes to its parameters in the forward pass.",
+            )
         is_last = record["epoch"] == self._setup.config.epochs
         if is_last and self.first_loss is not None and record["train_loss"] > WORSENING * max(1.0, self.first_loss):
             self._warn(

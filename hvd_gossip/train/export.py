@@ -62,15 +62,17 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
     load_task = cache(lambda: setup.load_task(config, config.n or 1))
     mean = read_mean(place, lambda: initial_model.first_model(config, load_task()))
     record: dict[str, Any] = {"epoch": position.epoch}
+    advice = " If the run's task or data is elsewhere, pass --task or --data.folder."
     try:
         if edited := edited_files(run, load_task().files):
+            advice = " To get both, pass a copy of the old task file with --task."
             raise ValueError(f"{', '.join(edited)} has changed since the run was trained.")
         state, record, score = evaluate(config, load_task(), mean, position)
         print(score)
     except ValueError as error:
         warnings.warn(
-            f"The model is exported without a score, and with averaged instead of recomputed BatchNorm statistics: "
-            f"{str(error).rstrip('.')}. If the run's task or data is elsewhere, pass --task or --data.folder.",
+            "The model is exported without a score, and with averaged instead of recomputed BatchNorm statistics: "
+            f"{str(error).rstrip('.')}.{advice}",
             stacklevel=1,
         )
         state = portable_state(mean.model)

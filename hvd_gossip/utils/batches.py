@@ -11,7 +11,16 @@ from torch import Tensor, nn
 
 from hvd_gossip.utils.torch_internals import tree_leaves, tree_map
 
-__all__ = ["LABEL_NAMES", "Arguments", "call_model", "count_samples", "keywords_for", "map_tensors", "tensors_of"]
+__all__ = [
+    "LABEL_NAMES",
+    "Arguments",
+    "call_model",
+    "copy_batch",
+    "count_samples",
+    "keywords_for",
+    "map_tensors",
+    "tensors_of",
+]
 
 LABEL_NAMES = ("label", "label_ids")
 """The names that datasets give to what the models of transformers take as `labels`."""
@@ -79,6 +88,11 @@ def map_tensors(function: Callable[[Any], Any], batch: Any) -> Any:
     if isinstance(batch, Tensor):
         return function(batch)
     return tree_map(lambda leaf: function(leaf) if is_movable(leaf) else leaf, batch, is_leaf=is_movable)
+
+
+def copy_batch(batch: Any) -> Any:
+    """Return a batch for one of several passes, since a model or a loss may write into its tensors."""
+    return map_tensors(lambda value: value.clone() if isinstance(value, Tensor) else value, batch)
 
 
 def tensors_of(batch: Any) -> list[Tensor]:

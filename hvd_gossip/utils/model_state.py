@@ -118,6 +118,8 @@ class Snapshot:
                 children = enumerate(value)
             elif has_values(value) and id(value) not in ignored:
                 self._values.append(Change(path, value, read(value)))
+            elif isinstance(value, torch.jit.ScriptModule):
+                children = (*value.named_parameters(), *value.named_buffers())
             elif isinstance(value, nn.Module | SimpleNamespace) or is_users_object(value):
                 pending.append((f"{path}.", vars(value)))
             prefix = path if path.endswith(".") else f"{path}/"

@@ -157,7 +157,10 @@ def non_persistent_buffers(module: torch.nn.Module) -> Collection[str]:
 
 
 def own_buffers(module: torch.nn.Module) -> dict[str, Tensor | None]:
-    """Return the dictionary in which a module keeps its buffers. Writing to it is much faster than `setattr`."""
+    """Return the dictionary in which a module keeps its buffers. Writing to it is much faster than `setattr`.
+
+    That of a TorchScript module has only `items`, `in` and indexing.
+    """
     return module._buffers
 
 

@@ -16,6 +16,7 @@ ZOO = [
     "FrozenNorm+frozen+Tied+dropout+SharedNorm+TrainingOnlyNorm+InPlace",
     "Reassigned+Conditional+norm+Teacher+ExtraState+Cache",
     "norm+WarmUp+LayerDrop+spectral+Clamped+Listed+Masked+Hooked+Recomputed",
+    "Scripted+Resized+norm",
     "two inputs",
     "packed",
     "timm",
@@ -37,7 +38,9 @@ def skip_without_libraries(name):
 
 def losses(folder):
     records = log.read(folder / "metrics.jsonl")
-    return [loss for r in records for loss in (r["loss"], *r["train_loss_replicas"], *r["loss_replicas"])]
+    return [
+        x for r in records for x in (r["loss"], r["consensus_distance"], *r["train_loss_replicas"], *r["loss_replicas"])
+    ]
 
 
 @pytest.mark.parametrize("name", ZOO)
@@ -64,6 +67,6 @@ def test_a_model_trains_as_in_plain_pytorch(here, folder, name):
             check_model(name, folder / f"{kind} resumed/merged.pt", torch.load(folder / kind / "merged.pt"), 0)
             check_model(name, export(folder / kind, folder / f"{kind}.pt"), expected, 1e-6)
             assert losses(folder / f"{kind} resumed") == losses(folder / kind)
-        assert losses(folder / "simulated") == pytest.approx(losses(folder / "ranks"), rel=1e-6)
+        assert losses(folder / "simulated") == pytest.approx(losses(folder / "ranks"), rel=1e-6, abs=1e-9)
 
     from_first(here, compare)

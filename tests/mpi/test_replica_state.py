@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.torch.saved_checkpoint import SavedCheckpoint
-from hvd_gossip.train.backends.initial_model import mean_optimizer_state
+from hvd_gossip.train.backends.stored_mean import Means, add_optimizer, by_parameter
 
 from .test_sharded import OPTIMIZERS, network, sharded, train, values, whole
 
@@ -296,7 +296,10 @@ def test_replica_state_and_init_from_resume_with_the_same_optimizer_state(here, 
     model, optimizer = begin()
     load(model, optimizer, folder)
     resumed = {name: optimizer.state[parameter] for name, parameter in model.named_parameters()}
-    torch.testing.assert_close(resumed, mean_optimizer_state(model, states))
+    moments = Means()
+    for state in states:
+        add_optimizer(moments, state, {name: parameter.shape for name, parameter in model.named_parameters()})
+    torch.testing.assert_close(resumed, by_parameter(moments))
     assert set().union(*resumed.values()) == averaged | copied
     for index, entries in enumerate(resumed.values()):
         for key, value in entries.items():

@@ -68,7 +68,7 @@ def test_the_simulator_keeps_the_state_of_each_replica(name):
 
 def test_chunks_that_would_lose_state_are_given_up_with_a_warning():
     sim = Simulator(network("Reassigned"), 2, sgd, algorithm="solo", chunk=2)
-    with pytest.warns(UserWarning, match="chunk=2 has no effect.*assigns a buffer"):
+    with pytest.warns(UserWarning, match="chunk=2 has no effect.*assigns or resizes a buffer"):
         sim.step((torch.ones(2, 5, WIDTH, dtype=torch.float64), torch.zeros(2, 5, dtype=torch.int64)))
     assert sim.stack.module_buffers["1.mean"].all()
 

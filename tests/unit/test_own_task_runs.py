@@ -146,6 +146,51 @@ def test_a_last_single_sample_does_not_reach_a_layer_that_runs_only_in_training(
     assert records[0]["step"] == 10
 
 
+@pytest.mark.parametrize(
+    "code",
+    [
+        "data = TensorDataset(x, x); options['loss'] = nn.functional.mse_loss",
+        "data = TensorDataset(x, x.softmax(1))",
+        "data = TensorDataset(x[:, :, None].repeat(1, 1, 3), y[:, None].repeat(1, 3))\n"
+        "network = lambda: nn.Conv1d(2, 2, 1)",
+    ],
+    ids=["regression", "soft labels", "segmentation"],
+)
+def test_the_default_metric_is_the_loss_where_accuracy_has_no_meaning(code):
+    record = simulate(code)[-1]
+    assert record["metric"] == "loss" and record["loss"] == pytest.approx(record["test_loss"])
+
+
+@pytest.mark.parametrize("layers", ["", "self.dropout = nn.GRU(1, 1)"], ids=["together", "one by one"])
+def test_a_model_may_write_into_its_inputs(layers):
+    options = {"n": 3, "probe_every": 1}
+    expected = simulate(model_with("return linear(x - 1)", layers=layers), "plain", **options)[-1]
+    found = simulate(model_with("return linear(x.sub_(1))", layers=layers), **options)[-1]
+    assert found["loss_replicas"] == pytest.approx(expected["loss_replicas"], rel=1e-5)
+
+
+def test_sparse_gradients_train_as_dense_ones():
+    code = "data = TensorDataset(y[:, None], y); network = lambda: nn.EmbeddingBag(2, 2, sparse={})"
+    sparse, dense = (simulate(code.format(flag), str(flag))[-1]["loss"] for flag in (True, False))
+    assert sparse == pytest.approx(dense, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("code", "message"),
+    [
+        ("head = nn.Linear(2, 2); options['loss'] = lambda o, t: head(o).square().mean()", "2 tensors .* not trained"),
+        (
+            "own = np.random.default_rng(0); options['augment'] = lambda x, _: x + own.random()",
+            "generator .* of its own",
+        ),
+        (model_with("self.training and self.bias.data.copy_(x.mean(0)); return linear(x)"), "differ under allreduce"),
+    ],
+)
+def test_what_the_trainer_cannot_follow_gets_a_warning(code, message):
+    with pytest.warns(UserWarning, match=message):
+        simulate(code, algorithm="allreduce")
+
+
 # Random numbers
 
 NOISY = """

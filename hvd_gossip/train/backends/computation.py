@@ -15,7 +15,7 @@ from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.loading import in_format
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.batches import call_model, count_samples, map_tensors
+from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, map_tensors
 from hvd_gossip.utils.model_state import preserved
 
 __all__ = ["AUTOCAST_DTYPES", "Computation", "autocast", "batch_loss", "choose_precision", "store_channels_last"]
@@ -135,11 +135,11 @@ class Computation:
         is_compiled = self._compiled and self._compiled_size in (0, count_samples(targets_of(inputs, targets)))
         forward = self._compiled_forward() if is_compiled else contextlib.nullcontext()
         with autocast(self._device, self.precision), forward:
-            return self.plain_loss(call, inputs, targets)
+            return batch_loss(self._task, self._model, call, inputs, targets)
 
     def plain_loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
         """Return the loss without autocast and compilation, for probes, which measure small differences."""
-        return batch_loss(self._task, self._model, call, inputs, targets)
+        return batch_loss(self._task, self._model, call, *copy_batch((inputs, targets)))
 
     @contextlib.contextmanager
     def _compiled_forward(self) -> Iterator[None]:

@@ -29,7 +29,7 @@ from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.batches import call_model, count_samples, map_tensors, tensors_of
+from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, map_tensors, tensors_of
 from hvd_gossip.utils.model_state import preserved
 from hvd_gossip.utils.seeding import Purpose
 
@@ -240,12 +240,13 @@ def stacked_totals(
         for start in check.over(range(0, stack.n, length)):
             rows = slice(start, start + length)
             if length > 1 and (outputs := batched_outputs(stack, rows, inputs)) is not None:
-                sums[rows] += totals_of_rows(task, outputs, targets).to(device)
+                sums[rows] += totals_of_rows(task, outputs, copy_batch(targets)).to(device)
                 continue
             for index in range(stack.n)[rows]:
+                own = copy_batch(inputs)
                 with stack.use(index, template) as model, autocast(device, precision):
-                    own = widened(call_model(model, model, inputs), precision)
-                    sums[index] += batch_totals(task, own, targets).to(device)
+                    found = widened(call_model(model, model, own), precision)
+                    sums[index] += batch_totals(task, found, targets_of(own, copy_batch(given))).to(device)
     return sums.cpu()
 
 
@@ -269,7 +270,7 @@ def chunk_length(stack: Stack, inputs: Any) -> int:
             for module in stack.model.modules():
                 hooks.enter_context(module.register_forward_hook(count))
         with stack.use(0) as model:
-            alone = call_model(model, model, inputs)
+            alone = call_model(model, model, copy_batch(inputs))
         hooks.close()
         if any(stack.changes) or not isinstance(alone, Tensor) or not tensors:
             return 1
@@ -292,7 +293,7 @@ def is_close(first: Tensor, second: Tensor, tolerance: float = 1e-4) -> bool:
 def batched_outputs(stack: Stack, rows: slice, inputs: Any) -> Tensor | None:
     """Return the outputs of some replicas, or None if they are no single tensor or `vmap` refuses the model."""
     with contextlib.suppress(RuntimeError, TypeError, ValueError):
-        if isinstance(outputs := stack.outputs(rows, inputs), Tensor):
+        if isinstance(outputs := stack.outputs(rows, copy_batch(inputs)), Tensor):
             return outputs
     return None
 
@@ -304,4 +305,4 @@ def totals_of_rows(task: Task, outputs: Tensor, targets: Any) -> Tensor:
             losses, scores = vmap(lambda own: (task.loss(own, targets), task.metric.per_sample(own, targets)))(outputs)
             counts = torch.full((len(outputs),), count_samples(targets), dtype=torch.float64, device=losses.device)
             return torch.stack([losses.flatten() * counts, scores.double().flatten(1).sum(1), counts], 1)
-    return torch.stack([batch_totals(task, output, targets) for output in outputs])
+    return torch.stack([batch_totals(task, output, copy_batch(targets)) for output in outputs])

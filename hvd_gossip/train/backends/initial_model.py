@@ -124,13 +124,13 @@ def load(model: nn.Module, config: TrainConfig, task: Task) -> InitialState:
         )
     if new:
         warnings.warn(
-            f"{run} has no {', '.join(new)} of the same shape, so these tensors are newly initialized.", stacklevel=2
+            f"{run} has no {', '.join(new)} of the same shape, so these tensors are newly initialized.", stacklevel=1
         )
     own.update(kept)
     model.load_state_dict(own)
     is_same_kind = other is not None and other.optimizer.name == (config.optimizer.name or "sgd")
     if is_same_kind and mean.optimizer is None:
-        warnings.warn(f"{run} does not name the parameters of its optimizer, whose state starts anew.", stacklevel=2)
+        warnings.warn(f"{run} does not name the parameters of its optimizer, whose state starts anew.", stacklevel=1)
     moments = {name: values for name, values in (mean.optimizer or {}).items() if is_same_kind and name in kept}
     # Tensors have been averaged above.
     attributes = {path: value for path, value in mean.attributes.items() if not path.endswith("._buffers")}
@@ -159,7 +159,7 @@ def first_model(config: TrainConfig, task: Task) -> nn.Module:
     with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
         # The run has given them itself.
         warnings.simplefilter("ignore", UserWarning)
-        model, _ = model_of(config, task, torch.device("cpu"), seeds_python=False)
+        model, _ = model_of(config, task, torch.device("cpu"), is_stored=True)
         if not all(parameter.requires_grad for parameter in model.parameters()):
             load(model, dataclasses.replace(config, keep_epochs=False), task)
     return store_channels_last(model) if config.channels_last else model

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -58,6 +59,21 @@ def count_own_cores(ranks: World) -> int:
     return devices.cores_of_rank([set(cores) for node, cores in places if node == own_node])
 
 
+def shapes_of(state: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
+    """Return the shapes in a `state_dict`, in the order of their names."""
+    return {name: tuple(getattr(state[name], "shape", ())) for name in sorted(state)}
+
+
+def make_buffers_resizable(model: nn.Module) -> None:
+    """Give buffers new memory, since what MPI has seen through NumPy cannot be resized, as quantization does."""
+    dense = [tensor for tensor in (*model.parameters(), *model.buffers()) if tensor.layout == torch.strided]
+    users = Counter(tensor.untyped_storage().data_ptr() for tensor in dense)
+    for buffer in model.buffers():
+        # A view of another tensor has to remain one.
+        if buffer.layout == torch.strided and (not buffer.numel() or users[buffer.untyped_storage().data_ptr()] == 1):
+            buffer.data = buffer.data.clone()
+
+
 class MPIBackend(Backend):
     """This rank's replica, its data and its distributed optimizer.
 
@@ -84,7 +100,9 @@ class MPIBackend(Backend):
         self._batch_norms = batch_norm.layers(self.model) if self.skips_overflows else []
         # Checkpoints hold how the model differs from a new one, apart from its `state_dict`.
         self._new_model = Snapshot(self.model, self.model.state_dict(keep_vars=True).values(), with_structure=False)
+        self._new_shapes = shapes_of(self.model.state_dict())
         state = self._share_initial_model()
+        make_buffers_resizable(self.model)
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
         if ranks.size > 1 and config.compression == "int4":
@@ -336,6 +354,7 @@ class MPIBackend(Backend):
         return {
             "model": self.model.state_dict(),
             "parameters": self._parameter_shapes(),
+            "shapes": self._new_shapes,
             "attributes": self._attributes(),
             "optimizer": self.optimizer.state_dict(),
             "random": torch.get_rng_state(),
@@ -346,12 +365,15 @@ class MPIBackend(Backend):
         }
 
     def check_state(self, state_dict: dict[str, Any]) -> None:
-        """Give the model its saved attributes, which may resize buffers, and check that the tensors fit."""
+        """Check that the run began with the tensors that the model has now, and give it its saved attributes."""
         if "parameters" in state_dict:
             check_same_tensors(state_dict["parameters"], self._parameter_shapes())
+        check_same_tensors(state_dict.get("shapes") or shapes_of(state_dict["model"]), self._new_shapes)
         apply(decode_changes(state_dict.get("attributes", {}), self._new_model, self._device))
-        states = (state_dict["model"], self.model.state_dict())
-        check_same_tensors(*({name: getattr(state[name], "shape", ()) for name in sorted(state)} for state in states))
+        # Training may have resized buffers in place.
+        for name, buffer in self.model.named_buffers():
+            if (saved := state_dict["model"].get(name, buffer)).shape != buffer.shape:
+                buffer.data = buffer.new_empty(saved.shape)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue bit for bit where `state_dict` was taken, after `check_state`."""

@@ -105,10 +105,15 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
             add_optimizer(moments, optimizer, part.parameters or {})
         attributes.append(part.attributes)
         augmentation += part.augmentation
-    by_parameter: OptimizerState = {}
+    return StoredMean(model.result(), by_parameter(moments) if has_names else None, attributes[0], augmentation)
+
+
+def by_parameter(moments: Means) -> OptimizerState:
+    """Return the mean of the states that `add_optimizer` has added."""
+    state: OptimizerState = {}
     for (name, key), value in moments.result().items():
-        by_parameter.setdefault(name, {})[key] = value
-    return StoredMean(model.result(), by_parameter if has_names else None, attributes[0], augmentation)
+        state.setdefault(name, {})[key] = value
+    return state
 
 
 def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import dataclasses
 import warnings
 from collections.abc import Iterator, Mapping
@@ -26,12 +25,21 @@ from hvd_gossip.train.backends.evaluation import batch_totals, is_close, test_ba
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.batches import Arguments, call_model, count_samples, keywords_for, map_tensors
+from hvd_gossip.utils.batches import (
+    Arguments,
+    call_model,
+    copy_batch,
+    count_samples,
+    keywords_for,
+    map_tensors,
+    tensors_of,
+)
+from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.model_state import Snapshot, preserved
 from hvd_gossip.utils.seeding import seed_python, seeded
 from hvd_gossip.utils.torch_internals import BatchNorm
 
-__all__ = ["build_model", "check_simulated_model", "model_of", "new_model", "overlapping_parts", "warn_of_lost_state"]
+__all__ = ["build_model", "check_simulated_model", "model_of", "overlapping_parts", "warn_of_lost_state"]
 
 TRIAL_SAMPLES = 3
 
@@ -43,12 +51,13 @@ def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
         ValueError: model, samples, loss and metric of a task file do not fit each other.
     """
     config = setup.config
-    model, task = model_of(config, setup.task, device, seeds_python=not setup.predates_seeding)
+    model, task = model_of(config, setup.task, device, is_stored=setup.predates_seeding)
     tables = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
     if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
     if is_user_task(config.task):
         task = dataclasses.replace(task, min_batch_size=smallest_batch(setup, model, device))
+        warn_of_own_generator(task, config)
     if (size := config.data.batch_size or 1) < task.min_batch_size:
         raise ValueError(
             f"--data.batch_size must be at least {task.min_batch_size} for this task and model, but got {size}."
@@ -56,7 +65,7 @@ def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
     return model, setup._replace(task=task)
 
 
-def new_model(config: TrainConfig, task: Task, seeds_python: bool = True) -> nn.Module:
+def new_model(config: TrainConfig, task: Task, seeds_python: bool) -> nn.Module:
     """Call the constructor of the model with the seed of the run."""
     assert config.model is not None
     torch.manual_seed(config.seed)
@@ -71,13 +80,14 @@ def new_model(config: TrainConfig, task: Task, seeds_python: bool = True) -> nn.
     return model
 
 
-def model_of(
-    config: TrainConfig, task: Task, device: torch.device, seeds_python: bool = True
-) -> tuple[nn.Module, Task]:
-    """Return a model whose lazy modules have their parameters, and the task with a metric that fits it."""
-    model = new_model(config, task, seeds_python).to(device)
+def model_of(config: TrainConfig, task: Task, device: torch.device, is_stored: bool = False) -> tuple[nn.Module, Task]:
+    """Return a model whose lazy modules have their parameters, and the task with a metric that fits it.
+
+    With `is_stored`, the run was begun by release 0.5.0 or earlier, and keeps its random numbers and its metric.
+    """
+    model = new_model(config, task, seeds_python=not is_stored).to(device)
     if is_user_task(config.task):
-        task = try_evaluation(model, task, device, title_of(config))
+        task = try_evaluation(model, task, device, title_of(config), fits_metric=not is_stored)
         initialize_lazy_modules(model, task, device, config)
     return model, task
 
@@ -113,7 +123,7 @@ def trial(model: nn.Module, device: torch.device) -> Iterator[None]:
 
 
 @torch.no_grad()
-def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: str) -> Task:
+def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: str, fits_metric: bool) -> Task:
     """Evaluate the first test batch, and return the task with a default metric that applies to the outputs."""
     inputs, given = first_test_batch(task, device)
     targets = targets_of(inputs, given)
@@ -124,7 +134,7 @@ def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: st
     what = f"{title}: the model, loss or metric fails on the first test samples"
     with kept_random_state(device), explained(what + describe_call(model, inputs)):
         outputs = call_model(model, model, inputs)
-        if task.metric is ACCURACY and is_dict_batch(given) and not is_classification(outputs, targets):
+        if task.metric is ACCURACY and fits_metric and not is_classification(outputs, targets):
             task = dataclasses.replace(task, metric=Metric("loss", partial(loss_of_each, task), higher_is_better=False))
         if not isinstance(scores := task.metric.per_sample(outputs, targets), Tensor):
             raise SampleError(f"the metric must return a tensor of shape [samples], but got {type(scores).__name__}.")
@@ -138,7 +148,7 @@ def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: st
         warnings.warn(
             f"{title}: the metric returned shape {tuple(scores.shape)} for {count} samples instead of one "
             "number per sample. The logged value is the sum of its output divided by the number of samples.",
-            stacklevel=2,
+            stacklevel=1,
         )
     if is_dict_batch(given):
         warn_of_unused_entries(model, task, inputs, title)
@@ -155,13 +165,14 @@ def describe_call(model: nn.Module, inputs: Any) -> str:
     return "" if isinstance(inputs, Tensor) else " (the first item of a pair is the model's only argument)"
 
 
-def is_classification(outputs: Any, batch: Mapping[str, Any]) -> bool:
-    """Return whether a model has returned a row of logits for each sample, whose label is a class."""
+def is_classification(outputs: Any, targets: Any) -> bool:
+    """Return whether each sample has one logit for each of several classes, and one class as its label."""
     logits = logits_of(outputs)
-    labels = labels_of(batch)
-    if not isinstance(logits, Tensor) or not isinstance(labels, Tensor) or labels.is_floating_point():
+    labels = labels_of(targets)
+    if not isinstance(logits, Tensor) or not isinstance(labels, Tensor) or logits.is_nested or logits.dim() < 2:
         return False
-    return logits.dim() == 2 and logits.shape[1] > 1 and labels.shape == logits.shape[:1]
+    has_one_label = labels.shape == logits[:, 0].shape and labels.numel() == len(logits)
+    return logits.shape[1] > 1 and has_one_label and not labels.is_complex() and bool((labels.long() == labels).all())
 
 
 def loss_of_each(task: Task, outputs: Any, targets: Any) -> Tensor:
@@ -175,7 +186,7 @@ def warn_of_unused_entries(model: nn.Module, task: Task, batch: Mapping[str, Any
     unused = [key for key, value in batch.items() if isinstance(value, Tensor) and id(value) not in used]
     has_default_loss = default_loss in getattr(task.loss, "args", ())
     if unused and has_default_loss and keywords_for(model, batch):
-        warnings.warn(f"{title}: forward does not take {', '.join(map(repr, unused))}, which is unused.", stacklevel=2)
+        warnings.warn(f"{title}: forward does not take {', '.join(map(repr, unused))}, which is unused.", stacklevel=1)
 
 
 @torch.no_grad()
@@ -206,7 +217,7 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
     def count(norm: Any, _: Any, outputs: Tensor) -> None:
         values[norm] = min(outputs[:, 0].numel(), values.get(norm, outputs.numel()))
 
-    def run(size: int) -> None:
+    def run(size: int) -> int:
         with explained(title := training_title(setup.config)):
             batch = training_batch(task, size, device)
         with trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
@@ -214,17 +225,53 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
             for norm in norms:
                 hooks.enter_context(norm.register_forward_hook(count))
             with explained(title + describe_call(model, batch[0])):
-                batch_loss(task, model, model, *batch)
+                return count_other_parameters(model, batch_loss(task, model, model, *batch))
 
+    smallest = 1
     try:
-        run(1)
+        others = run(1)
     except SampleError:
-        run(max(2, setup.config.data.batch_size or 1))
-        return 2
+        others = run(max(2, setup.config.data.batch_size or 1))
+        smallest = 2
+    if others:
+        warnings.warn(
+            f"{title_of(setup.config)}: the loss depends on {others} tensors that require a gradient but are not "
+            "parameters of the model, so they are not trained. Move them into the model, or freeze them.",
+            stacklevel=1,
+        )
+    if smallest > 1:
+        return smallest
     # A conditional layer may run later. Stored runs must keep their batches, though.
     may_run_later = len(values) < len(norms) and not setup.predates_seeding
     is_doubtful = may_run_later or any(size == 1 and norm.track_running_stats for norm, size in values.items())
     return min(2, setup.config.data.batch_size or 1) if is_doubtful else 1
+
+
+def count_other_parameters(model: nn.Module, loss: Tensor) -> int:
+    """Return on how many parameters outside the model a loss depends, such as those of a loss module."""
+    own = set(map(id, model.parameters()))
+    seen = set()
+    pending = [loss.grad_fn]
+    while pending:
+        if (node := pending.pop()) is not None and node not in seen:
+            seen.add(node)
+            pending += [following for following, _ in node.next_functions]
+    leaves = (getattr(node, "variable", None) for node in seen)
+    return sum(isinstance(leaf, nn.Parameter) and id(leaf) not in own for leaf in leaves)
+
+
+def warn_of_own_generator(task: Task, config: TrainConfig) -> None:
+    """Warn if the same seeds give two different training batches."""
+    size = min(len(task.train), max(TRIAL_SAMPLES, config.data.batch_size or 1))
+    batches = [tensors_of(training_batch(task, size, torch.device("cpu"))) for _ in range(2)]
+    first, second = ([checksum(tensor) for tensor in batch if not tensor.is_nested] for batch in batches)
+    if first != second:
+        warnings.warn(
+            f"task {config.task}: the dataset, collate_fn or augment has a random generator or other state of its own. "
+            "It does not follow --seed, and ranks, simulations and resumed runs will differ. Draw from the global "
+            "generators of torch, numpy.random or random instead.",
+            stacklevel=1,
+        )
 
 
 def overlapping_parts(model: nn.Module, setup: Setup) -> list[nn.Module]:
@@ -250,8 +297,7 @@ def check_simulated_model(model: nn.Module, setup: Setup, device: torch.device) 
         results = []
         for _ in range(2):
             with trial(model, device):
-                # The model may write into its inputs.
-                results.append(loss(model, *map_tensors(copy.deepcopy, batch)).detach())
+                results.append(loss(model, *copy_batch(batch)).detach())
         with trial(model, device):
             pair = Gradients(Stack(model, 2), loss, None, "ranks", 0)
             pair.compute([batch] * 2)
@@ -271,16 +317,21 @@ def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> 
     batch = first_test_batch(task, device)
     with kept_random_state(device), warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        new, _ = model_of(setup.config, task, device, not setup.predates_seeding)
-    losses = []
-    with contextlib.suppress(RuntimeError):
+        new, _ = model_of(setup.config, task, device, setup.predates_seeding)
+    try:
         new.load_state_dict(model.state_dict())
+    except RuntimeError as error:
+        problem = f"cannot load the saved model ({' '.join(str(error).split())[:300]})"
+    else:
+        losses = []
         for each in (model, new):
             with trial(each, device):
-                losses.append(batch_loss(task, each.eval(), each, *batch))
-    if len(losses) < 2 or not is_close(losses[0], losses[1]):
-        warnings.warn(
-            f"{title_of(setup.config)} has state that a new instance does not get from load_state_dict, so the saved "
-            "model will not reach its score. Keep such state in buffers of a fixed shape, or define get_extra_state.",
-            stacklevel=2,
-        )
+                losses.append(batch_loss(task, each.eval(), each, *copy_batch(batch)))
+        if is_close(losses[0], losses[1]):
+            return
+        problem = "lacks state that it does not get from load_state_dict, and will not reach the saved model's score"
+    warnings.warn(
+        f"{title_of(setup.config)}: a new instance {problem}. Keep such state in buffers of a fixed shape, or define "
+        "get_extra_state.",
+        stacklevel=1,
+    )

@@ -46,7 +46,7 @@ class Group(NamedTuple):
     @property
     def kind(self) -> Hashable:
         """Everything that a model can tell about a batch under `vmap`."""
-        return self.structure, tuple((tensor.shape[1:], tensor.dtype) for tensor in self.tensors)
+        return str(self.structure), tuple((tensor.shape[1:], tensor.dtype) for tensor in self.tensors)
 
 
 def is_stacked(batches: Batches) -> bool:
@@ -95,13 +95,15 @@ def group_batches(batches: Batches, n: int) -> list[Group]:
     """
     if is_stacked(batches):
         return [Group(slice(0, n), *flatten(stacked_batch(batches, n)))]
-    by_shape: dict[Any, dict[int, Sequence[Tensor]]] = {}
+    by_shape: dict[Hashable, tuple[Any, dict[int, Sequence[Tensor]]]] = {}
     for index, batch in listed_batches(batches, n).items():
         tensors, structure = flatten(batch)
-        by_shape.setdefault((structure, *(tensor.shape for tensor in tensors)), {})[index] = tensors
+        # Older versions of PyTorch cannot hash the structure of a dict.
+        kind = (str(structure), *(tensor.shape for tensor in tensors))
+        by_shape.setdefault(kind, (structure, {}))[1][index] = tensors
     return [
         Group(as_rows(list(members)), [torch.stack(part) for part in zip(*members.values(), strict=True)], structure)
-        for (structure, *_), members in by_shape.items()
+        for structure, members in by_shape.values()
     ]
 
 

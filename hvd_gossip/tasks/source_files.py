@@ -16,7 +16,7 @@ __all__ = ["changed_files", "source_digests"]
 def source_digests(task: Path) -> dict[str, str]:
     """Return a checksum of the code in each file, by its path relative to the task file. No code is run.
 
-    Comments and formatting do not count. Imports are followed within the task file's folder or package.
+    Comments, docstrings and formatting do not count. Imports are followed within the task file's folder or package.
     """
     task = task.expanduser().resolve()
     folders = [import_root(task), task.parent]
@@ -31,9 +31,17 @@ def source_digests(task: Path) -> dict[str, str]:
         except (SyntaxError, ValueError):
             digests[path] = digest(source)
             continue
-        digests[path] = digest(ast.unparse(tree).encode(errors="replace"))
+        digests[path] = digest(ast.unparse(without_docstrings(tree)).encode(errors="replace"))
         pending += imported_files(tree, path, folders)
     return {os.path.relpath(path, task.parent): digests[path] for path in sorted(digests)}
+
+
+def without_docstrings(tree: ast.Module) -> ast.Module:
+    """Remove the docstrings from a module, and return it."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node) is not None:
+            del node.body[0]
+    return tree
 
 
 def imported_files(tree: ast.AST, path: Path, folders: list[Path]) -> Iterator[Path]:

@@ -240,7 +240,7 @@ def test_the_code_of_a_task_file_includes_the_modules_beside_it():
         Path(name).write_text(text)
     before = source_digests(Path("own.py"))
     assert set(before) == {*files, "parts/size.py"}
-    Path("parts/size.py").write_bytes(b"\xef\xbb\xbf# the width\r\nWIDTH=1\r\n")
+    Path("parts/size.py").write_bytes(b"\xef\xbb\xbf'Sizes.'\r\n# the width\r\nWIDTH=1\r\n")
     assert source_digests(Path("own.py")) == before
     Path("parts/size.py").write_text("WIDTH = 2")
     assert changed_files(before, source_digests(Path("own.py"))) == ["parts/size.py"]

@@ -29,7 +29,7 @@ from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints
 from hvd_gossip.train.records.data_record import check_same_data, edited_files
 from hvd_gossip.train.records.entries import merged_entries
-from hvd_gossip.train.records.merged import MERGED, describe_score, portable_state, write_merged
+from hvd_gossip.train.records.merged import MERGED, describe_score, is_current, portable_state, write_merged
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.model_state import Snapshot, apply
 from hvd_gossip.utils.saved_state import decode_changes
@@ -61,6 +61,7 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
     config = stored_config(run, task, data_folder)
     load_task = cache(lambda: setup.load_task(config, config.n or 1))
     mean = read_mean(place, lambda: initial_model.first_model(config, load_task()))
+    is_finished = position.epoch >= (config.epochs or 0)
     record: dict[str, Any] = {"epoch": position.epoch}
     advice = " If the run's task or data is elsewhere, pass --task or --data.folder."
     try:
@@ -70,13 +71,15 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
         state, record, score = evaluate(config, load_task(), mean, position)
         print(score)
     except ValueError as error:
+        if is_finished and is_current(run / MERGED, position.epoch):
+            print(f"using the model that the run has saved: {error}")
+            return copy_kept_model(run, out)
         warnings.warn(
             "The model is exported without a score, and with averaged instead of recomputed BatchNorm statistics: "
             f"{str(error).rstrip('.')}.{advice}",
             stacklevel=1,
         )
         state = portable_state(mean.model)
-    is_finished = position.epoch >= (config.epochs or 0)
     path = out or run / (MERGED if is_finished else f"merged_{position.folder}.pt")
     if not is_finished:
         print(f"{run} is not finished: this is its model after {position.describe(config.epochs or 0)}")
@@ -85,7 +88,7 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
 
 
 def copy_kept_model(run: Path, out: Path | None) -> Path:
-    """Return the model of a run that has no checkpoint, after copying it to `out`."""
+    """Return the model that a run has saved itself, after copying it to `out`."""
     if not (kept := run / MERGED).exists():
         raise ValueError(f"{run} has neither a checkpoint nor {MERGED}. Resume it, or train again and keep either.")
     if out is None or out.resolve() == kept.resolve():

@@ -381,14 +381,15 @@ def test_export_needs_no_task_and_keeps_older_files(capsys):
     simulate()
     expected = torch.load("run/merged.pt")
     Path("own.py").rename("moved.py")
+    main(["export", "run", "--out", "copy.pt"])
+    assert Path("copy.pt").read_bytes() == Path("run/merged.pt").read_bytes()
+    Path("run/merged.json").rename("score.json")
     with pytest.warns(UserWarning, match="exported without a score.*no such file"):
         main(["export", "run"])
-    assert "the previous one is now merged.1.pt" in capsys.readouterr().out
+    assert "the previous merged.pt is now merged.1.pt" in capsys.readouterr().out
     torch.testing.assert_close(torch.load("run/merged.pt"), dict(expected))
     main(["export", "run", "--task", "moved.py", "--out", "model.pt"])
-    assert json.loads(Path("model.json").read_text()) == pytest.approx(
-        json.loads(Path("run/merged.1.json").read_text())
-    )
+    assert json.loads(Path("model.json").read_text()) == pytest.approx(json.loads(Path("score.json").read_text()))
 
 
 @pytest.mark.parametrize(

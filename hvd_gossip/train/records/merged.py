@@ -40,9 +40,10 @@ def portable_state(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_current(path: Path, epoch: int) -> bool:
-    """Return whether a file holds the model after this epoch. Up to 0.5.0, records had no epoch, and could be wrong."""
+    """Return whether a file holds the scored model of this epoch. Up to 0.5.0, it had no epoch and could be wrong."""
     try:
-        return path.exists() and json.loads(path.with_suffix(".json").read_bytes())["epoch"] == epoch
+        record = json.loads(path.with_suffix(".json").read_bytes())
+        return path.exists() and record["epoch"] == epoch and "metric" in record
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return False
 
@@ -52,12 +53,12 @@ def write_merged(path: Path, state: Mapping[str, Any], record: Mapping[str, Any]
     places = (path, path.with_suffix(".json"))
     numbered = ([old.with_stem(f"{old.stem}.{number}") for old in places] for number in count(1))
     backups = next(new for new in numbered if not any(map(Path.exists, new)))
-    moved = f" (the previous one is now {backups[0].name})" if path.exists() else ""
+    renamed = {old: new for old, new in zip(places, backups, strict=True) if old.exists()}
+    moved = "".join(f"; the previous {old.name} is now {new.name}" for old, new in renamed.items())
     with replace(path) as file:
         torch.save(state, file)
-        for old, backup in zip(places, backups, strict=True):
-            if old.exists():
-                old.rename(backup)
+        for old, new in renamed.items():
+            old.rename(new)
     write(places[1], (json.dumps(finite(dict(record)), indent=1) + "\n").encode())
     return f"model: {path}{moved}"
 

@@ -104,8 +104,7 @@ class Run:
     def arguments(self) -> list[str]:
         """Of `hvd-gossip`."""
         tuning = f"--data.validation {VALIDATION_PART} --evaluate averaged" if self.seed == TUNING_SEED else ""
-        own = f"--lr.base {self.rate / self.n:.4g} --seed {self.seed} {tuning} --run {self.folder}"
-        own += " --keep_checkpoints 0 --merge false"
+        own = f"--lr.base {self.rate / self.n:.4g} --seed {self.seed} {tuning} --keep_checkpoints 0 --run {self.folder}"
         return f"simulate -n {self.n} {self.options} {own}".split()
 
     @property

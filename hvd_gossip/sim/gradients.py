@@ -20,7 +20,7 @@ from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils.model_state import Snapshot, has_content
 from hvd_gossip.utils.saved_state import readable
 from hvd_gossip.utils.seeding import are_python_generators_unused, seeded
-from hvd_gossip.utils.torch_internals import has_tensor_hooks
+from hvd_gossip.utils.torch_internals import tensor_hooks
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Gradients", "Loss", "cross_entropy"]
@@ -105,13 +105,22 @@ class Gradients:
     def _compute_one_by_one(self, batches: Mapping[int, Batch], losses: Tensor) -> None:
         """Compute each replica exactly as its rank would."""
         template = self.stack.template()
+        parameters = list(self.stack.trained.values())
+        # A script may train the same model with a DistributedOptimizer, which must not count these passes.
+        has_optimizer = any(map(is_own_hook, self._hooks()))
         for index, batch in batches.items():
             with torch.enable_grad(), self.streams.use(index), self.stack.use(index, template) as model:
                 loss = self.loss(model, *batch)
                 check_scalar(loss)
-                loss.backward()
-                self._write(index, [parameter.grad for parameter in self.stack.trained.values()])
+                if has_optimizer:
+                    self._write(index, torch.autograd.grad(loss, parameters, allow_unused=True))
+                else:
+                    loss.backward()
+                    self._write(index, [parameter.grad for parameter in parameters])
             losses[index] = loss.detach()
+
+    def _hooks(self) -> list[Callable[..., Any]]:
+        return [hook for parameter in self.stack.trained.values() for hook in tensor_hooks(parameter)]
 
     def _compute_together(self, batches: Batches, losses: Tensor, is_done: Tensor) -> None:
         """Compute replicas in chunks until all are done, or an `obstacle` is found."""
@@ -161,7 +170,7 @@ class Gradients:
             LostEffectError: it does not, or `vmap` fails and the user has not asked for chunks.
         """
         stack = self.stack
-        if any(stack.changes) or any(map(has_tensor_hooks, stack.trained.values())):
+        if any(stack.changes) or not all(map(is_own_hook, self._hooks())):
             raise LostEffectError("replicas have state of their own, or parameters have hooks")
         before = {name: value.clone() for name, value in stack.point(part.rows).items()}
         # A buffer that is resized reaches into the rows of other replicas.
@@ -207,6 +216,12 @@ class Gradients:
         for view, gradient in zip(self.views, gradients, strict=True):
             view[rows] = 0 if gradient is None else gradient.to_dense()
         self.present[rows] = self.present.new_tensor([gradient is not None for gradient in gradients])
+
+
+def is_own_hook(hook: Callable[..., Any]) -> bool:
+    """Return whether this package has registered a hook, and not the user."""
+    function = hook.func if isinstance(hook, partial) else hook
+    return str(getattr(function, "__module__", "")).startswith("hvd_gossip.")
 
 
 def check_scalar(loss: Tensor) -> None:

@@ -59,7 +59,6 @@ __all__ = [
     "find_data_parallel",
     "has_averaged",
     "has_step_hooks",
-    "has_tensor_hooks",
     "has_unscaled",
     "is_called_by_checkpoint",
     "is_compiling_full_graph",
@@ -89,6 +88,7 @@ __all__ = [
     "sparse_entries",
     "start_batch",
     "store_and_timeout",
+    "tensor_hooks",
     "tree_flatten",
     "tree_leaves",
     "tree_map",
@@ -164,9 +164,9 @@ def own_buffers(module: torch.nn.Module) -> dict[str, Tensor | None]:
     return module._buffers
 
 
-def has_tensor_hooks(tensor: Tensor) -> bool:
-    """Return whether a hook is called with a tensor's gradient, or after that has been accumulated."""
-    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+def tensor_hooks(tensor: Tensor) -> list[Callable[..., Any]]:
+    """Return the hooks that are called with a tensor's gradient, or after that has been accumulated."""
+    return [*(tensor._backward_hooks or {}).values(), *(tensor._post_accumulate_grad_hooks or {}).values()]
 
 
 def local_tensor(sharded: Any) -> Tensor:

@@ -1,6 +1,7 @@
 """The trainer with the settings of large tasks: what each rank reads, computes and waits for."""
 
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -118,7 +119,7 @@ def test_all_ranks_together_read_two_test_sets(here, train, monkeypatch):
     keys = []
     read = BatchReader.read
     monkeypatch.setattr(BatchReader, "read", lambda reader, key: keys.append(key) or read(reader, key))
-    train("run", epochs=1)
+    train("run", epochs=1, merge=False)
     own = [index for key in keys if key.epoch is None for index in key.indices]
     each = max(128, 600 // here.size)
     assert here.is_same(own[:each], "compare the sample")
@@ -164,6 +165,6 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
             )
             waits.append(cuda.waits.copy())
     # The first broadcast checks the optimizer of the earlier run, and PyTorch waits while it recomputes statistics.
-    added = [line for line in waits[1] - waits[0] if not line.startswith(("utils/checksums", "torch/batch_norm"))]
+    added = [line for line in waits[1] - waits[0] if not re.match(r"utils/checksums|utils/batches\S* __float__", line)]
     assert waits[0] and not added, added
     assert torch.backends.cudnn.benchmark and matmul == ["high", "high"]

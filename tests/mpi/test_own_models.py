@@ -13,6 +13,7 @@ from torch import nn
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import staging
+from hvd_gossip.sim import Simulator
 from hvd_gossip.train import run
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.options import TrainConfig
@@ -67,6 +68,19 @@ def test_frozen_statistics_stay(here, way):
     with torch.no_grad():
         seen = torch.cat([frozen(x) for rank in range(here.size) for x in inputs(rank)])
     torch.testing.assert_close(model[1].running_mean, seen.mean(0))
+
+
+def test_a_simulator_may_share_its_model_with_an_optimizer(here):
+    model = nn.Linear(WIDTH, 2)
+    simulator = Simulator(model, 2, torch.optim.SGD, algorithm="solo", chunk=1)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()), graph="ring")
+    before = copy.deepcopy(model.state_dict())
+    for _ in range(2):
+        simulator.step((torch.stack(inputs(0)), torch.zeros(2, 8, dtype=torch.int64)))
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+    model(inputs(0)[0]).sum().backward()
+    optimizer.step()
+    assert not torch.equal(model.bias, before["bias"])
 
 
 def test_each_layer_counts_its_own_runs(here):

@@ -114,11 +114,11 @@ def test_own_buffers():
 
 
 @pytest.mark.parametrize("register", ["register_hook", "register_post_accumulate_grad_hook"])
-def test_has_tensor_hooks(register):
+def test_tensor_hooks(register):
     parameter = nn.Parameter(torch.zeros(1))
-    assert not internals.has_tensor_hooks(parameter)
+    assert internals.tensor_hooks(parameter) == []
     getattr(parameter, register)(print)
-    assert internals.has_tensor_hooks(parameter)
+    assert internals.tensor_hooks(parameter) == [print]
 
 
 def test_base_classes_of_layers():

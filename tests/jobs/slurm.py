@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import socket
@@ -84,13 +85,18 @@ def cluster(count: int, cpus: int = 4) -> Iterator[tuple[dict[str, str], dict[st
         # Open MPI leaves out 127.0.0.1 unless it is told to use it.
         settings = {"OMPI_MCA_btl": "self,sm,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
         settings["SLURM_CONF"] = str(folder / "slurm.conf")
+        # Open MPI's daemons name their folders after their process IDs, which are equal on nodes that are new.
+        sessions = folder / "sessions"
+        sessions.mkdir()
+        settings["PRTE_MCA_prte_tmpdir_base"] = str(sessions)
+        command = f'mount -t tmpfs tmpfs {shlex.quote(str(sessions))} && exec slurmd -D -N "$0"'
         write_configuration(folder, count, cpus)
         nodes = {}
         try:
             started.append(start_munge(folder))
             started.append(daemon(settings, "slurmctld", "-D", "-i"))
             for name in (f"node{number + 1}" for number in range(count)):
-                nodes[name] = start_node(settings, name, 'exec slurmd -D -N "$0"')
+                nodes[name] = start_node(settings, name, command, "--mount")
             wait_until_idle(settings, count)
             yield settings, nodes
         finally:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from hvd_gossip.utils.torch_internals import tree_leaves, tree_map
@@ -19,6 +20,7 @@ __all__ = [
     "count_samples",
     "keywords_for",
     "map_tensors",
+    "on_device",
     "tensors_of",
 ]
 
@@ -90,6 +92,11 @@ def map_tensors(function: Callable[[Any], Any], batch: Any) -> Any:
     return tree_map(lambda leaf: function(leaf) if is_movable(leaf) else leaf, batch, is_leaf=is_movable)
 
 
+def on_device(batch: Any, device: torch.device) -> Any:
+    """Return a batch on a device."""
+    return map_tensors(lambda tensor: tensor.to(device), batch)
+
+
 def copy_batch(batch: Any) -> Any:
     """Return a batch for one of several passes, since a model or a loss may write into its tensors."""
     return map_tensors(lambda value: value.clone() if isinstance(value, Tensor) else value, batch)
@@ -104,7 +111,6 @@ def count_samples(targets: Any) -> int:
     """Return the number of samples in a batch: the length of its labels, or else of its first tensor or list.
 
     Example:
-        >>> import torch
         >>> count_samples({"scale": 2.0, "x": torch.zeros(3, 5)}), count_samples([{"boxes": torch.zeros(7, 4)}])
         (3, 1)
     """

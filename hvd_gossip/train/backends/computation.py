@@ -15,7 +15,7 @@ from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.loading import in_format
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, map_tensors
+from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, on_device
 from hvd_gossip.utils.model_state import preserved
 
 __all__ = ["AUTOCAST_DTYPES", "Computation", "autocast", "batch_loss", "choose_precision", "store_channels_last"]
@@ -123,7 +123,7 @@ class Computation:
         remedy = " or ".join(option for option, applies in remedies.items() if applies)
         with kept_random_state(self._device), preserved(self._model, with_structure=True):
             batch = self._task.test.__getitems__([0] * max(2, self._task.min_batch_size))
-            inputs, targets = map_tensors(lambda tensor: tensor.to(self._device), batch)
+            inputs, targets = on_device(batch, self._device)
             with refused(f"The model fails with {self} on {self._device.type}", remedy):
                 self.loss(self._model, inputs, targets).backward()
         self._model.zero_grad()

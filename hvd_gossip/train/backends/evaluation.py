@@ -29,7 +29,7 @@ from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, map_tensors, tensors_of
+from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, map_tensors, on_device, tensors_of
 from hvd_gossip.utils.model_state import preserved
 from hvd_gossip.utils.seeding import Purpose
 
@@ -61,7 +61,7 @@ def count_replica_samples(config: TrainConfig, task: Task) -> int:
 def totals(model: nn.Module, task: Task, device: torch.device, size: int = 1, rank: int = 0) -> Tensor:
     """Return sums of loss and metric over the test set, or a process's part of it, and the samples; float64 `[3]`."""
     batches = map(task.test.__getitems__, test_batches(task, size, rank))
-    return model_totals(model, task, (map_tensors(lambda tensor: tensor.to(device), batch) for batch in batches))
+    return model_totals(model, task, (on_device(batch, device) for batch in batches))
 
 
 @torch.no_grad()

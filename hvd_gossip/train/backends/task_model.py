@@ -31,7 +31,7 @@ from hvd_gossip.utils.batches import (
     copy_batch,
     count_samples,
     keywords_for,
-    map_tensors,
+    on_device,
     tensors_of,
 )
 from hvd_gossip.utils.checksums import checksum
@@ -95,11 +95,6 @@ def model_of(config: TrainConfig, task: Task, device: torch.device, is_stored: b
 def title_of(config: TrainConfig) -> str:
     """Return the name of a model in messages."""
     return f"task {config.task}, model {config.model!r}"
-
-
-def on_device(batch: Batch, device: torch.device) -> Batch:
-    """Return a batch on a device."""
-    return map_tensors(lambda tensor: tensor.to(device), batch)
 
 
 def first_test_batch(task: Task, device: torch.device) -> Batch:

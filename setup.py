@@ -17,7 +17,7 @@ ARITHMETIC = ["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-math-errno
 MEAN = Extension(
     "hvd_gossip.mixing.kernels._mean",
     ["hvd_gossip/mixing/kernels/mean.c"],
-    depends=["hvd_gossip/mixing/kernels/mean.h", "hvd_gossip/mixing/kernels/sixteen_bits.h"],
+    depends=[f"hvd_gossip/mixing/kernels/{name}.h" for name in ("mean", "sixteen_bits", "windows")],
     extra_compile_args=ARITHMETIC,
     optional=True,
 )

@@ -35,7 +35,7 @@ for part in "$@"; do
   esac
 done
 parts=${parts:-lint docs unit jobs mpi mpich}
-exchange=(tests/mpi/test_{dist_graph,neighbor,shared,compression_dtypes,hierarchical,cliques,communicators}.py)
+exchange=(tests/mpi/test_{dist_graph,neighbor,shared,compression_dtypes,hierarchical,cliques,lattices,communicators}.py)
 
 bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # shellcheck disable=SC1091

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import groupby
 from typing import TypeAlias, cast
 
@@ -17,6 +18,7 @@ from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
+from hvd_gossip.graphs.topologies.cliques import Nodes
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 from hvd_gossip.mixing.base import Buffers, Compressor, Mixer
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
@@ -25,6 +27,7 @@ from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.partition_means import partition_means
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
+from hvd_gossip.mixing.kernels.window_means import WindowMeans
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean, mean_of_packed_rows
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
@@ -43,9 +46,8 @@ class MatrixMixer(Mixer):
 
     `x <- W(t) x`, with W(t) of the schedule, or `x <- x + (W(t) - I) Q(x)` where exchanged values are rounded by Q.
 
-    Traffic is that of one rank, the mean over all: what each would send if it were one, a message for each buffer and
-    neighbor, or two in a clique, whose g members send `2 (g - 1)/g` of a buffer each. `sent` has the bytes of every
-    replica.
+    Traffic is that of one rank, the mean over all: what each would send if it were one, along each edge or in slices.
+    `sent` has the bytes of every replica.
 
     Args:
         schedule: round -> graph.
@@ -67,8 +69,16 @@ class MatrixMixer(Mixer):
         self.traffic = Traffic()
         self.sent, self._messages = np.zeros(self.size, np.int64), np.zeros(self.size, np.int64)
         self._neighbors = 0
+        self._nodes: Nodes = ()
         self._topology: Topology | None = None
         self._matrices: dict[tuple[torch.device, torch.dtype], Matrix] = {}
+
+    def place_on(self, nodes: Nodes) -> None:
+        """Count the traffic of replicas on these nodes, instead of one replica on each node.
+
+        :meta private:
+        """
+        self._nodes = nodes
 
     def set_round(self, round: int, epoch: int) -> None:
         with self.traffic.timed():
@@ -92,7 +102,7 @@ class MatrixMixer(Mixer):
     def count_mix(self, buffers: Buffers) -> None:
         """Add what the replicas send to mix these buffers in this round."""
         for index, buffer in enumerate(buffers):
-            sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self.compression)
+            sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self.compression, self._nodes)
             self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
@@ -152,17 +162,14 @@ class MatrixMixer(Mixer):
             for piece in column_pieces(torch.view_as_real(buffer).flatten(1) if buffer.is_complex() else buffer):
                 partition_means(self._topology).mix(piece, self.compression)
             return
-        exact = sent_dtype(buffer.dtype, self.compression) == buffer.dtype and compiled_mean.can_average(buffer)
+        sent = sent_dtype(buffer.dtype, self.compression)
         # The rounding errors of a running mean would decide the ties of 16-bit numbers.
-        means = matrix_average(self._topology, None).compiled() if exact and buffer.itemsize > 2 else None
-        if means:
-            pieces = column_pieces(buffer)
-            if (count := min(torch.get_num_threads(), len(pieces))) <= 1:
-                mix_rows(means, pieces)
-                return
-            # The compiled function releases the interpreter's lock, so threads share the columns.
-            with ThreadPoolExecutor(count) as threads:
-                list(threads.map(lambda first: mix_rows(means, pieces[first::count]), range(count)))
+        is_compiled = compiled_mean.can_average(buffer, sent) and buffer.itemsize > 2
+        if is_compiled and self._topology.lattice:
+            windows = WindowMeans(self._topology.lattice, 0, self.size)
+            share_columns(partial(mix_windows, windows, sent), buffer)
+        elif is_compiled and sent == buffer.dtype and (means := matrix_average(self._topology, None).compiled()):
+            share_columns(partial(mix_rows, means), buffer)
         else:
             for piece in column_pieces(buffer):
                 self._mix_piece(piece)
@@ -228,6 +235,23 @@ class ExactMeanMixer(Mixer):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         self.mix(buffers)
+
+
+def share_columns(mix: Callable[[Sequence[Tensor]], None], buffer: Tensor) -> None:
+    """Let threads mix some pieces of a buffer each. Compiled functions release the interpreter's lock."""
+    pieces = column_pieces(buffer)
+    count = min(torch.get_num_threads(), len(pieces))
+    if count <= 1:
+        mix(pieces)
+        return
+    with ThreadPoolExecutor(count) as threads:
+        list(threads.map(lambda first: mix(pieces[first::count]), range(count)))
+
+
+def mix_windows(windows: WindowMeans, sent: torch.dtype, pieces: Sequence[Tensor]) -> None:
+    """Do what `mix_rows` does for a dense lattice, whose exchanged values are rounded to `sent`."""
+    for piece in pieces:
+        windows.mix(piece, sent)
 
 
 def mix_rows(means: CompiledMeans, pieces: Sequence[Tensor]) -> None:
@@ -314,6 +338,13 @@ class GroupedMixer(Mixer):
         self.traffic = self._replicas.traffic
         # Groups of the same size that follow each other are averaged at once.
         self._blocks = [(len(list(groups)), size) for size, groups in groupby(sizes)]
+
+    def place_on(self, nodes: Nodes) -> None:
+        """As in `MatrixMixer`.
+
+        :meta private:
+        """
+        self._replicas.place_on(nodes)
 
     def set_round(self, round: int, epoch: int) -> None:
         self._groups.set_round(round, epoch)

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from hvd_gossip.graphs.topologies.cliques import Nodes
 from hvd_gossip.mixing.kernels.segments import PIECE_BLOCKS, pieces
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
@@ -24,8 +25,6 @@ from hvd_gossip.utils import accelerator
 __all__ = ["Leftovers", "Packed", "Place", "Stage", "count_packed_mean", "mean_of_packed_rows", "stages"]
 
 MAX_GROUP = 32
-Nodes: TypeAlias = tuple[int, ...]
-"""The node of each replica, or nothing if each replica counts as a node."""
 Leftovers: TypeAlias = dict[tuple[int, ...], Tensor]
 """What was rounded away from the sums of this process, by their place in the mean."""
 

@@ -25,11 +25,13 @@ from hvd_gossip.graphs.analysis.cost import (
 )
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.step_time import overlap_overhead
+from hvd_gossip.graphs.topologies.cliques import Cliques, Nodes
 from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.graphs.topologies.lattices import Lattice, blocks_of
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import INT4, sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
-from hvd_gossip.mixing.packed_means import Nodes, Packed, stages
+from hvd_gossip.mixing.packed_means import Packed, stages
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.sim.compute_times import ComputeTimes
 
@@ -41,8 +43,9 @@ class StepClock:
 
     Replica i is through with step t at `T_i = max_j (T_j + c_j) + s`: c_j is the compute time, j runs over i and those
     that it receives from, and s are the seconds of the average by `hvd_gossip.graphs.analysis.cost`. An allreduce runs
-    over all replicas. If the average overlaps with the computation, `T_i = max(T_i + c_i, max_j T_j + s) + o_i`, where
-    o_i is the `overlap_overhead` of `hvd_gossip.graphs.analysis.step_time`, as in `recommend`.
+    over all replicas, and a dense lattice over the block of i and the adjacent blocks. If the average overlaps with the
+    computation, `T_i = max(T_i + c_i, max_j T_j + s) + o_i`, where o_i is the `overlap_overhead` of
+    `hvd_gossip.graphs.analysis.step_time`, as in `recommend`.
 
     Args:
         mixer: of the replicas; `mixer` takes its place.
@@ -93,6 +96,9 @@ class StepClock:
         self._edge_cost = lru_cache(maxsize=64)(edge_cost)
         self._packed_seconds = lru_cache(maxsize=64)(self._time_stages)
         self._latest = lru_cache(maxsize=64)(latest_function)
+        self._nodes = tuple(replica // self._machine.ranks_per_node for replica in range(mixer.size))
+        if isinstance(mixer, MatrixMixer | GroupedMixer):
+            mixer.place_on(self._nodes)
 
     @property
     def seconds(self) -> float:
@@ -183,12 +189,12 @@ class StepClock:
         groups = self._averaged.reshape(-1, group_size).max(axis=1)
         width = 2 if is_compressed else 4
         seconds = self._group_cost(topology, group_size, nbytes / width, self._machine, width).seconds
-        self._end_average(self._latest(topology)(groups).repeat(group_size), seconds)
+        self._end_average(self._latest(topology, self._nodes[::group_size])(groups).repeat(group_size), seconds)
 
     def send_payloads(self, topology: Topology, nbytes: float) -> None:
         """Wait for the in-neighbors and their encoded vectors, which cannot be cut into slices."""
         seconds = self._edge_cost(topology, nbytes, self._machine).seconds
-        self._end_average(self._latest(topology)(self._averaged), seconds)
+        self._end_average(self._latest(topology, None)(self._averaged), seconds)
 
     def _end_average(self, times: np.ndarray, seconds: float) -> None:
         self._averaged = times + seconds
@@ -211,15 +217,30 @@ class StepClock:
         self.pace.load_state_dict(state["pace"])
 
 
-def latest_function(topology: Topology) -> Callable[[np.ndarray], np.ndarray]:
-    """Return the function from the time of each replica to the latest time among it and its in-neighbors."""
+def latest_function(topology: Topology, nodes: Nodes | None) -> Callable[[np.ndarray], np.ndarray]:
+    """Return the function from the time of each replica to the latest time among it and those that it waits for.
+
+    Args:
+        topology: the graph of the round.
+        nodes: those of its replicas, or None if whole vectors travel even on a dense lattice.
+    """
     if isinstance(topology, GroupMeans):
-        between = latest_function(topology.between)
+        between = latest_function(topology.between, nodes and topology.nodes_of_groups(nodes))
         return lambda times: between(latest_of_groups(topology.groups, times))[topology.groups]
+    if topology.lattice and nodes is not None:
+        return partial(latest_of_blocks, topology.lattice, blocks_of(topology.lattice, nodes))
     if cliques := topology.cliques:
         return lambda times: latest_of_groups(cliques.labels, times)[cliques.labels]
     destinations, sources, _ = topology.coordinates()
     return partial(latest_of_edges, destinations, sources)
+
+
+def latest_of_blocks(lattice: Lattice, blocks: Cliques, times: np.ndarray) -> np.ndarray:
+    """Return the latest time in the block of each replica, and in the adjacent blocks that it receives from."""
+    own = latest_of_groups(blocks.labels, times)
+    previous = np.roll(own, 1) if lattice.before else own
+    following = np.roll(own, -1) if lattice.after else own
+    return np.max([previous, own, following], axis=0)[blocks.labels]
 
 
 def latest_of_groups(groups: np.ndarray, times: np.ndarray) -> np.ndarray:

@@ -173,6 +173,16 @@ def test_survivors_of_a_death_at_each_point_of_gossip_share_its_state(python, tm
     assert all(sum(step.endswith("of 4 ranks") for step in own) >= 10 for own in states[-4:])
 
 
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("overlap", ["overlap", "blocking"])
+def test_survivors_of_a_death_in_each_phase_on_a_lattice_reach_their_own_mean(python, overlap):
+    command = ("--with-ft", "ulfm", *python, SCRIPTS / "lattice_deaths.py", overlap)
+    job = finish(start(7, *command, HVD_GOSSIP_SHARED_MEMORY="0")).check()
+    assert "Traceback" not in job.err
+    lines = [json.loads(line) for line in job.out.splitlines() if line.startswith(('"', "["))]
+    assert lines == ["scatter", "start_halo", "gather", *[pytest.approx([4, 4.5, 4.5], abs=1e-4)] * 4]
+
+
 @pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 def test_survivors_of_a_death_at_each_point_of_the_default_are_equal(python, tmp_path, compression):

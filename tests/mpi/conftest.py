@@ -21,6 +21,7 @@ import pytest
 from mpi4py import MPI
 
 from hvd_gossip.comm.runtime import communicators, world
+from hvd_gossip.graphs.topologies import lattices
 
 COMM = MPI.COMM_WORLD.Dup()
 RANK, SIZE = COMM.Get_rank(), COMM.Get_size()
@@ -118,6 +119,16 @@ def here():
     world.start()
     yield world.current()
     world.stop()
+
+
+@pytest.fixture
+def small_lattices(monkeypatch):
+    """Let a ring count as a dense lattice, so that four ranks have two blocks with halos."""
+    monkeypatch.setattr(lattices, "MIN_DEGREE", 2)
+    monkeypatch.setattr(lattices, "MAX_MERGED_BLOCKS", 1)
+    lattices.blocks_of.cache_clear()
+    yield
+    lattices.blocks_of.cache_clear()
 
 
 @pytest.fixture

@@ -17,7 +17,12 @@ from hvd_gossip.mixing.kernels.segments import Kernels
 
 MODULES = [
     f"hvd_gossip.{name}"
-    for name in ("compression.four_bits.gpu", "compression.few_bits.gpu", "mixing.kernels.gpu_updates")
+    for name in (
+        "compression.four_bits.gpu",
+        "compression.few_bits.gpu",
+        "mixing.kernels.gpu_updates",
+        "mixing.kernels.gpu_windows",
+    )
 ]
 COUNTING_RANK = 0
 """Interpreting kernels is slow, and all ranks do the same work. So the others use operators, with the same bits."""

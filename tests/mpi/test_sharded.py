@@ -129,6 +129,16 @@ METHODS = [
 ]
 
 
+@pytest.mark.ranks(6, 8, reason="a lattice needs three replicas, and four for two blocks")
+@pytest.mark.usefixtures("small_lattices")
+def test_shards_exchange_the_slices_of_a_lattice(here, mesh):
+    model, optimizer = distributed(mesh, graph="ring_lattice:k=2")
+    train(here, model, optimizer, range(4))
+    sim = simulated(here, mesh, "momentum", 4, graph="ring_lattice:k=2")
+    assert sim.mixer.schedule(0, 0).lattice
+    torch.testing.assert_close(values(model), simulated_values(sim, mesh["replicate"].get_local_rank()))
+
+
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(("kind", "options"), METHODS, ids=str)
 @pytest.mark.usefixtures("own_squares")

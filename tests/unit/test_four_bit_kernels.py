@@ -243,7 +243,7 @@ def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path, target, 
             # Without a rounding mode, the assembler would be free to fuse these.
             assert not re.search(r"\b(add|sub|mul)\.f32", text), name
             divisions = text.count("div.rn.f32")
-        assert bool(divisions) == (name in ROUNDING_KERNELS), name
+        assert bool(divisions) == (name in (*ROUNDING_KERNELS, "windows_kernel")), name
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])

@@ -24,8 +24,10 @@ from hvd_gossip.comm.runtime.progress_thread import ProgressThread
 from hvd_gossip.comm.runtime.stall import StallContext, Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.base import chunk_bytes
+from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.point_to_point import PointToPointAverage
 
 __all__ = ["Channel", "NeighborQueue"]
@@ -42,6 +44,7 @@ class Channel:
     def __init__(self, ranks: World, size: int) -> None:
         self.graphs = DistGraphs(ranks)
         self.average = NeighborAverage(size, latency=ranks.latency)
+        self.slices = CliqueTransport(self.graphs, MpiBackend(size, ranks.latency), None)
         self.dynamic = PointToPointAverage(ranks.duplicate(), size)
         # Operations also run in the background, while the main thread uses the world's own communicator.
         self.checks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("neighbor operations"))

@@ -25,7 +25,9 @@ from hvd_gossip.comm.transport.base import Transport
 from hvd_gossip.comm.transport.batches import connect_node, exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
+from hvd_gossip.comm.transport.groups import GroupTransport
 from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
 from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.compat.attributes import keep_old_start
@@ -33,7 +35,7 @@ from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
-from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, is_sliced
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, copy_to
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -68,9 +70,9 @@ class Channel:
         self.routes = routes
         self.current = direct
 
-    def prepare(self, topology: Topology, row: Row, is_sliced: bool) -> None:
+    def prepare(self, topology: Topology, row: Row, has_slices: bool) -> None:
         """Choose the transport for a graph."""
-        self.current = self.routes.find(topology, self.direct) if is_sliced else self.direct
+        self.current = self.routes.find(topology, self.direct) if has_slices else self.direct
         self.current.prepare(topology, row)
 
     def connect(self, graphs: Graphs, round: int, stage: int) -> None:
@@ -86,7 +88,7 @@ class NeighborMixer(RankMixer):
 
     Neighbors on the same node read bound parameters directly from shared memory. Everything else travels by
     neighborhood collectives on graph communicators, unless NCCL or Gloo is chosen, which then carry everything. Where
-    W is made of cliques or takes the means of groups, vectors travel slice by slice.
+    W is a dense lattice, is made of cliques or takes the means of groups, vectors travel slice by slice.
 
     A background average uses the same transport as a blocking one, so overlap does not change a bit of the result.
 
@@ -130,6 +132,7 @@ class NeighborMixer(RankMixer):
         self.traffic = Traffic()
         self.world = world
         self._compression = compression
+        self._nodes = tuple(world.nodes())
         self._groups = groups
         self._overlap = overlap
         self._follow_schedule(schedule)
@@ -270,8 +273,7 @@ class NeighborMixer(RankMixer):
         return self._drawn[round]
 
     def _prepare(self, topology: Topology) -> None:
-        cliques = sliced_cliques(topology, self._compression is not None)
-        self._is_sliced = cliques is not None or isinstance(topology, GroupMeans)
+        self._is_sliced = is_sliced(topology, self._compression is not None) or isinstance(topology, GroupMeans)
         self._vectors.prepare(topology, self._row, self._is_sliced)
         if self.bound is not None:
             self._parameters.prepare(topology, self._row, self._is_sliced)
@@ -457,7 +459,7 @@ class NeighborMixer(RankMixer):
             self._count_edges(self._bound_bytes if buffers is self.bound else self._sent_bytes(buffers), messages)
             return
         for index, buffer in enumerate(buffers):
-            sent = volume(self._topology, as_real(buffer).numel(), buffer.dtype, self._compression)
+            sent = volume(self._topology, as_real(buffer).numel(), buffer.dtype, self._compression, self._nodes)
             self.traffic.bytes += int(sent.bytes[self.world.rank])
             if index == 0:
                 self.traffic.neighbors += int(sent.neighbors[self.world.rank])
@@ -496,8 +498,8 @@ class NeighborMixer(RankMixer):
         ranks: Sequence[int] | None
         if self._topology.is_allreduce:
             ranks = None
-        elif self._vectors.current is self._vectors.routes.groups:
-            ranks = self._vectors.routes.groups.peers
+        elif isinstance(self._vectors.current, GroupTransport | CliqueTransport):
+            ranks = self._vectors.current.peers
         else:
             ranks = sorted({*self._row.sources.tolist(), *self._row.destinations.tolist()})
         graph = f"{self._topology.name!r} of groups" if self._groups else repr(self._topology.name)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import lru_cache
 from itertools import repeat
 from typing import NamedTuple, Protocol
 
@@ -20,12 +22,27 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.utils import accelerator
 
-__all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Exchange", "Group", "Ring", "Slices", "check_buffer"]
+__all__ = [
+    "PIECE_BYTES",
+    "TCP_PIECE_BYTES",
+    "Backend",
+    "BackendTransport",
+    "Exchange",
+    "Group",
+    "Ring",
+    "Slices",
+    "check_buffer",
+    "slice_bounds",
+]
 
 TCP_PIECE_BYTES = 120_000
 """Bytes of a piece over TCP, until the members have agreed on a size that fits their links."""
 MIN_SLICE_BYTES = 4 << 10
 """Large cliques have larger pieces, so that the overhead of a message stays small."""
+PIECE_BYTES = 1 << 20
+"""Bytes of a piece on a node and with RDMA: its slices are still in cache when they are averaged."""
+LATTICE_PIECES = 32
+"""The blocks of a lattice cut a large vector into this many pieces, so that a fast link does not wait for Python."""
 
 
 def check_buffer(buffer: Tensor) -> None:
@@ -39,6 +56,13 @@ def check_buffer(buffer: Tensor) -> None:
             f"Expected a contiguous vector of floats, but got a buffer of shape {tuple(buffer.shape)} and dtype "
             f"{buffer.dtype}."
         )
+
+
+@lru_cache(maxsize=1024)
+def slice_bounds(length: int, unit: int, owners: int, size: int) -> Sequence[int]:
+    """Return where the slice of each place begins, followed by the length."""
+    bounds = [length // unit * place // owners * unit for place in range(owners)]
+    return bounds + [length] * (size + 1 - owners)
 
 
 class Slices(NamedTuple):
@@ -166,6 +190,25 @@ class Backend(ABC):
         members = peers.degrees[0] + 1
         length = self._slice_bytes(self.piece_bytes, members) // itemsize
         return repeat(members * max(length, -(-self.min_piece_length(vector) // members)))
+
+    def lattice_piece_length(self, sizes: Collection[int], vector: Tensor, itemsize: int) -> int:
+        """Return the length of the pieces for a lattice whose blocks have these sizes.
+
+        Adjacent blocks must cut the same pieces, so the length cannot follow the speed of a link as a clique's does.
+        """
+        if self.max_pieces:
+            # A piece takes twice the memory of a clique's.
+            length = -(-len(vector) // (2 * self.max_pieces))
+        else:
+            shortest = max(min(self.piece_bytes, PIECE_BYTES), max(sizes) * MIN_SLICE_BYTES)
+            nbytes = min(max(shortest, len(vector) * itemsize // LATTICE_PIECES), min(sizes) * self.chunk_bytes)
+            length = nbytes // itemsize
+        # If all blocks can cut equal slices, their traffic is exactly what `volume` counts.
+        unit = math.lcm(*sizes)
+        return max(1, length + -length % unit if unit <= length else length)
+
+    def pace(self, call_bytes: int, calls: int) -> None:  # noqa: B027
+        """Prepare for about this many exchanges of slices, in each of which this rank sends about this many bytes."""
 
     def min_piece_length(self, vector: Tensor) -> int:
         """Return the fewest real numbers in a piece of a vector."""

@@ -123,7 +123,7 @@ class Transport(ABC):
         return self._published
 
     def keeps_cliques(self, topology: Topology) -> bool:
-        """Return whether this averages a graph of cliques faster than messages of slices would, alike on all ranks."""
+        """Return whether this averages cliques or a lattice faster than messages of slices, alike on all ranks."""
         return False
 
     def connect(self, topology: Topology) -> None:  # noqa: B027

@@ -1,25 +1,30 @@
-"""The transport of graphs that consist of cliques: each clique takes one group average."""
+"""The transport of graphs that travel in slices: each clique, or block of a dense lattice, takes a group average."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, repeat
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 from hvd_gossip.comm.transport.backend import Backend, BackendTransport, Ring
 from hvd_gossip.comm.transport.base import Position
 from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, cut, group_average, slice_bounds
+from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_average, slice_bounds
+from hvd_gossip.comm.transport.halos import Halo
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.graphs.topologies.cliques import Cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
+from hvd_gossip.graphs.topologies.lattices import Lattice, blocks_of
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
-from hvd_gossip.mixing.kernels.clique_average import CliqueAverage, MeanInPlace, WireFormat
+from hvd_gossip.mixing.kernels.clique_average import BlockAverage, CliqueAverage, FloatFormat, MeanInPlace, WireFormat
 
 __all__ = ["CliqueTransport"]
 
@@ -29,45 +34,117 @@ RING_UNIT = 8
 """Slices of this many values stay aligned."""
 
 
-def find_clique(
-    rank: int, compression: torch.dtype | None, topology: Topology
-) -> tuple[Topology, Row, Group, CliqueAverage]:
-    """Return the graph that messages travel on, a rank's row of it, the rank's clique, and its wire format.
+class BlockEdges(Partition):
+    """The edges of the scatters and gathers of a lattice. Ranks that disagree on the lattice share no communicator."""
 
-    For `GroupMeans`, the members of a clique are the ranks that own the same slice in different groups.
+    def __init__(self, name: str, lattice: Lattice, blocks: Cliques) -> None:
+        super().__init__(name, blocks.labels)
+        self._lattice = lattice
+
+    @property
+    def edge_key(self) -> Hashable:
+        return super().edge_key, self._lattice
+
+
+class Membership(NamedTuple):
+    """A rank's part in a graph that travels in slices.
+
+    Attributes:
+        edges: the graph that scatters and gathers travel on.
+        row: the rank's row of it.
+        group: its clique or block.
+        wire_format: the arithmetic.
+        blocks: those of a lattice, or None for cliques.
+        halo: the exchange with adjacent blocks, if there are any.
+        peers: the ranks that this rank waits for.
     """
+
+    edges: Topology
+    row: Row
+    group: Group
+    wire_format: FloatFormat
+    blocks: Cliques | None
+    halo: Halo | None
+    peers: list[int]
+
+
+def find_membership(
+    graphs: DistGraphs, is_mpi: bool, compression: torch.dtype | None, topology: Topology
+) -> Membership:
+    """Return this rank's part in a graph.
+
+    For `GroupMeans`, the members of a clique or block are the ranks that own the same slice in different groups.
+    """
+    rank = graphs.world.rank
+    nodes = tuple(graphs.world.nodes())
     if isinstance(topology, GroupMeans):
-        edges = topology.owners
+        graph = topology.between
         replicas = topology.groups
-        topology = topology.between
+        nodes = topology.nodes_of_groups(nodes)
     else:
-        edges = topology
+        graph = topology
         replicas = np.arange(topology.n)
+    replica = int(replicas[rank])
+    wire_format: FloatFormat
+    if lattice := graph.lattice:
+        blocks = blocks_of(lattice, nodes)
+        edges: Topology = BlockEdges(graph.name, lattice, blocks)
+        # Only with MPI can the other ranks go on after a failure.
+        wire_format = BlockAverage(graph, blocks.members(replica).tolist(), replica, compression, keeps_pieces=is_mpi)
+    else:
+        blocks = None
+        edges = graph
+        wire_format = CliqueAverage(graph, replica, compression)
+    if isinstance(topology, GroupMeans):
+        edges = topology.owners if edges is graph else GroupMeans(graph.name, edges, replicas).owners
     row = edges.row(rank)
-    average = CliqueAverage(topology, int(replicas[rank]), compression)
-    size = len(average.members)
-    sources = np.searchsorted(average.members, replicas[row.sources]).tolist()
-    destinations = np.searchsorted(average.members, replicas[sending_order(row.destinations.tolist(), rank)]).tolist()
-    ranks = np.full(size, rank)
+    members = wire_format.members
+    sources = np.searchsorted(members, replicas[row.sources]).tolist()
+    destinations = np.searchsorted(members, replicas[sending_order(row.destinations.tolist(), rank)]).tolist()
+    ranks = np.full(len(members), rank)
     ranks[sources] = row.sources
-    return edges, row, Group(size, size, average.place, sources, destinations, tuple(ranks.tolist())), average
+    group = Group(len(members), len(members), wire_format.place, sources, destinations, tuple(ranks.tolist()))
+    if not sources:
+        group = Group(1, 1, 0, (), (), (rank,))
+    if not (lattice and blocks and sources) or len(members) == graph.n:
+        return Membership(edges, row, group, wire_format, blocks, None, row.sources.tolist())
+    adjacent = [members[0] - 1, replica, (members[-1] + 1) % graph.n]
+    owners = [ranks_at_same_place(replicas, rank, blocks.members(other)) for other in adjacent]
+    halo = Halo(lattice, owners, rank, graphs.comm, edges.short_fingerprint % NOTICE_TAG)
+    return Membership(edges, row, group, wire_format, blocks, halo, sorted(set(chain(*owners)) - {rank}))
+
+
+def ranks_at_same_place(replicas: np.ndarray, rank: int, others: np.ndarray) -> list[int]:
+    """Return the rank of each of some replicas that has the place which this rank has within its own replica."""
+    groups = Cliques(replicas)
+    return groups.order[groups.starts[others] + groups.places[rank]].tolist()
 
 
 class CliqueTransport(BackendTransport):
-    """Averages each clique by reduce-scatter and allgather; over MPI, these are neighborhood collectives.
+    """Averages each clique or block by reduce-scatter and allgather; over MPI, these are neighborhood collectives.
 
     Args:
         graphs: communicators with all neighbors.
         backend: carries the slices.
         compression: the dtype that exchanged values are rounded to, or None.
+
+    Attributes:
+        peers: the ranks that this rank waits for in the current round.
     """
 
     def __init__(self, graphs: DistGraphs, backend: Backend, compression: torch.dtype | None) -> None:
         super().__init__(graphs, backend)
-        self._clique_of = lru_cache(maxsize=CACHED_GRAPHS)(partial(find_clique, graphs.world.rank, compression))
+        find = partial(find_membership, graphs, backend.is_mpi, compression)
+        self._membership_in = lru_cache(maxsize=CACHED_GRAPHS)(find)
+        self._connected: set[bytes] = set()
+        self.peers: list[int] = []
 
     def prepare(self, topology: Topology, row: Row) -> None:
-        self._edges, self._row, self._group, self._format = self._clique_of(topology)
+        membership = self._membership_in(topology)
+        self._edges, self._row, self._group, self._format, self._blocks, self._halo, self.peers = membership
+
+    def connect(self, topology: Topology) -> None:
+        super().connect(self._membership_in(topology).edges)
 
     def _format_for(self, buffer: Tensor, result: Tensor) -> WireFormat:
         # A GPU saves the memory for the result. With MPI, a failed exchange has to leave each piece whole.
@@ -77,6 +154,10 @@ class CliqueTransport(BackendTransport):
         return self._format
 
     def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
+        if self._blocks and (layout := self._blocks.starts.tobytes()) not in self._connected:
+            # With a communicator for each block, the calls that NCCL takes do not grow with its size.
+            self._backend.connect([self._group])
+            self._connected.add(layout)
         if not self._group.sources:
             assign(out, x)
             return enumerate(map(len, x))
@@ -85,12 +166,24 @@ class CliqueTransport(BackendTransport):
             return self._steps_in_node(ring, x)
         vectors = []
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
-            # Results are never returned in a narrower dtype than that of the slices.
-            itemsize = self._format.returned_dtype(buffer.dtype).itemsize
-            lengths = self._backend.piece_lengths(peers, as_real(buffer), itemsize)
+            lengths = self._piece_lengths(peers, as_real(buffer))
             vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths))
-        runs = vectors if self._backend.is_mpi else [chain(*vectors)]
-        return group_average(self._backend, peers, self._group, runs, starts_all)
+        runs: Iterable[Iterable[Piece]] = vectors if self._backend.is_mpi else [chain(*vectors)]
+        if self._blocks and self._backend.is_nccl:
+            # A GPU computes a piece much faster than it sends one, so a pipeline would only take memory.
+            runs = ([piece] for piece in chain(*vectors))
+        return group_average(self._backend, peers, self._group, runs, starts_all, self._halo)
+
+    def _piece_lengths(self, peers: Neighbors, vector: Tensor) -> Iterator[int]:
+        backend = self._backend
+        # Results are never returned in a narrower dtype than that of the slices.
+        itemsize = self._format.returned_dtype(vector.dtype).itemsize
+        if self._blocks is None or (backend.is_mpi and self._halo is None):
+            yield from backend.piece_lengths(peers, vector, itemsize)
+        else:
+            length = backend.lattice_piece_length(set(self._blocks.sizes.tolist()), vector, itemsize)
+            backend.pace(length * itemsize, 3 * len(vector) // length)
+            yield from repeat(length)
 
     def _is_plain_mean(self, x: Buffers, out: Buffers) -> bool:
         """Return whether the members have equal weights, and average uncompressed values in place."""

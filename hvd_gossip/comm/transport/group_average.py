@@ -5,24 +5,35 @@ slices to their owners, and in a *gather* the owners return the results. Scatter
 that the network stays busy while the owners compute. A `WireFormat` defines the arithmetic, and a `Backend` carries
 the slices.
 
+A block of a dense lattice is such a group too. Its owners exchange a `Halo` between the scatter and the gather.
+
 Source: Rabenseifner, Optimization of Collective Reduction Operations (2004), doi:10.1007/978-3-540-24685-5_1.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum, auto
 
 from torch import Tensor
 
-from hvd_gossip.comm.transport.backend import Backend, Exchange, Group
+from hvd_gossip.comm.transport.backend import Backend, Exchange, Group, slice_bounds
 from hvd_gossip.comm.transport.base import Position
-from hvd_gossip.comm.transport.chunks import Neighbors
+from hvd_gossip.comm.transport.chunks import MAX_IN_FLIGHT_BYTES, Neighbors
+from hvd_gossip.comm.transport.halos import Halo
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 
 __all__ = ["Group", "Piece", "cut", "group_average", "slice_bounds"]
+
+
+class Phase(Enum):
+    """The exchanges of a piece, in their order."""
+
+    SCATTER = auto()
+    HALO = auto()
+    GATHER = auto()
 
 
 class Piece:
@@ -35,12 +46,13 @@ class Piece:
         end: the position up to which the result is ready after this piece.
         own: the encoded slice that this rank owns.
         received: where the current exchange arrives.
-        is_scattered: whether the scatter has ended.
+        phase: the exchange that is in progress, or None between two exchanges.
     """
 
     own: Tensor
     received: Tensor
-    is_scattered = False
+    phase: Phase | None = None
+    _results: Tensor | None = None
 
     def __init__(self, wire_format: WireFormat, values: Tensor, out: Tensor, end: Position) -> None:
         self.wire_format = wire_format
@@ -48,43 +60,59 @@ class Piece:
         self.out = out
         self.end = end
 
-    def scatter(self, group: Group, encoded: Tensor) -> Exchange:
-        """Return what this rank sends to the owners, and where it receives its own slice of every member."""
+    def scatter(self, group: Group, margins: tuple[int, int]) -> Exchange:
+        """Return what this rank sends to the owners, and where it receives its own slice of every member.
+
+        Args:
+            group: the members.
+            margins: the number of rows that stay free above and below those of the members.
+        """
+        encoded = self.wire_format.encode(self.values)
         unit = self.wire_format.unit
         self._bounds = slice_bounds(encoded.numel(), unit, group.owners, group.size)
         self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
         self._encoded = encoded
         self.own = encoded[self._owned]
         # Only the last slice may end within a unit, but each of its rows has to be aligned too.
-        self.received = encoded.new_empty(group.size, self.own.numel() + -self.own.numel() % unit)
+        self.received = encoded.new_empty(group.size + sum(margins), self.own.numel() + -self.own.numel() % unit)
         self.received = self.received[:, : self.own.numel()] if self.own.numel() % unit else self.received
-        return Exchange(encoded, self._bounds, self.received, is_gather=False)
+        rows = self.received[margins[0] : margins[0] + group.size] if any(margins) else self.received
+        return Exchange(encoded, self._bounds, rows, is_gather=False)
 
-    def gather(self, group: Group, results: Tensor) -> Exchange:
+    def start_halo(self, backend: Backend, group: Group, halo: Halo) -> Callable[[], None]:
+        """Start to fill the margins, and return a function that waits for that."""
+        self.received[halo.margins[0] + group.place].copy_(self.own)
+        return halo.start(backend, self.received, len(self.values))
+
+    def _reduce(self) -> Tensor:
+        if self._results is None:
+            self._results = self.wire_format.reduce(self.own, self.received, self.values.dtype)
+            del self.own, self.received
+        return self._results
+
+    def gather(self, group: Group) -> Exchange:
         """Return what this rank sends to the members, and where it receives the results of the other owners."""
+        results = self._reduce()
         if self.wire_format.is_in_place:
             self.received = self._encoded
         else:
             self.received = self.wire_format.receiver(self.out, results, self._bounds[-1])
             self.received[self._owned].copy_(results if results.dim() == 1 else results[group.place])
-        del self.own, self._encoded
+        del self._results, self._encoded
         return Exchange(self.received, self._bounds, results, is_gather=True)
 
     def complete(self, wait: Callable[[], None]) -> bool:
         """Wait for the current exchange; after the gather, write the average and return True."""
         wait()
-        if not self.is_scattered:
-            self.is_scattered = True
-            return False
-        self.wire_format.apply(self.out, self.values, self.received)
-        return True
-
-
-@lru_cache(maxsize=1024)
-def slice_bounds(length: int, unit: int, owners: int, size: int) -> Sequence[int]:
-    """Return where the slice of each place begins, followed by the length."""
-    bounds = [length // unit * place // owners * unit for place in range(owners)]
-    return bounds + [length] * (size + 1 - owners)
+        phase = self.phase
+        self.phase = None
+        if phase is Phase.HALO:
+            # The gather may come much later, and the results take less memory than the rows.
+            self._reduce()
+        elif phase is Phase.GATHER:
+            self.wire_format.apply(self.out, self.values, self.received)
+            del self.received
+        return phase is Phase.GATHER
 
 
 def cut(wire_format: WireFormat, index: int, buffer: Tensor, out: Tensor, lengths: Iterator[int]) -> Iterator[Piece]:
@@ -101,7 +129,12 @@ def cut(wire_format: WireFormat, index: int, buffer: Tensor, out: Tensor, length
 
 
 def group_average(
-    backend: Backend, peers: Neighbors, group: Group, runs: Iterable[Iterable[Piece]], starts_all: bool = False
+    backend: Backend,
+    peers: Neighbors,
+    group: Group,
+    runs: Iterable[Iterable[Piece]],
+    starts_all: bool = False,
+    halo: Halo | None = None,
 ) -> Iterator[Position]:
     """Average pieces with the other members of a group, and yield the position up to which the result is ready.
 
@@ -113,20 +146,25 @@ def group_average(
     """
     pending: deque[tuple[Piece, Callable[[], None]]] = deque()
     for pieces in runs:
-        for piece, is_gather in call_order(pieces, backend.lead_bytes):
-            has_limit = not (starts_all and is_gather)
-            while (is_gather and not piece.is_scattered) or (
-                has_limit and pending and len(pending) >= backend.in_flight()
-            ):
+        calls: Iterator[tuple[Piece, Phase]] = ((piece, Phase.SCATTER) for piece in pieces)
+        if halo:
+            calls = followed_by(calls, Phase.SCATTER, Phase.HALO, min(backend.lead_bytes, MAX_IN_FLIGHT_BYTES))
+        calls = followed_by(calls, Phase.HALO if halo else Phase.SCATTER, Phase.GATHER, backend.lead_bytes)
+        for piece, phase in calls:
+            has_limit = not (starts_all and phase is Phase.GATHER)
+            while piece.phase or (has_limit and pending and len(pending) >= backend.in_flight()):
                 oldest, wait = pending.popleft()
                 if oldest.complete(wait) and not starts_all:
                     yield oldest.end
-            if is_gather:
-                results = piece.wire_format.reduce(piece.own, piece.received, piece.values.dtype)
-                exchange = piece.gather(group, results)
+            if phase is Phase.SCATTER:
+                wait = backend.start_in_group(peers, group, piece.scatter(group, halo.margins if halo else (0, 0)))
+            elif phase is Phase.GATHER:
+                wait = backend.start_in_group(peers, group, piece.gather(group))
             else:
-                exchange = piece.scatter(group, piece.wire_format.encode(piece.values))
-            pending.append((piece, backend.start_in_group(peers, group, exchange)))
+                assert halo is not None
+                wait = piece.start_halo(backend, group, halo)
+            piece.phase = phase
+            pending.append((piece, wait))
         if starts_all:
             yield 0, 0
         while pending:
@@ -135,19 +173,22 @@ def group_average(
                 yield oldest.end
 
 
-def call_order(pieces: Iterable[Piece], lead_bytes: int) -> Iterator[tuple[Piece, bool]]:
-    """Yield each piece for its scatter (False) and its gather (True); scatters lead by so many bytes, or two pieces.
+def followed_by(
+    calls: Iterable[tuple[Piece, Phase]], first: Phase, second: Phase, lead_bytes: int
+) -> Iterator[tuple[Piece, Phase]]:
+    """Add a second phase of each piece to some calls. The first phase leads by this many bytes, or by two pieces.
 
     The order depends on no timing, because all members must start their collectives in the same order.
     """
-    scattered: deque[Piece] = deque()
+    waiting: deque[Piece] = deque()
     nbytes = 0
-    for piece in pieces:
-        while len(scattered) >= 2 and nbytes >= lead_bytes:
-            nbytes -= scattered[0].values.nbytes
-            yield scattered.popleft(), True
-        scattered.append(piece)
-        nbytes += piece.values.nbytes
-        yield piece, False
-    while scattered:
-        yield scattered.popleft(), True
+    for piece, phase in calls:
+        if phase is first:
+            while len(waiting) >= 2 and nbytes >= lead_bytes:
+                nbytes -= waiting[0].values.nbytes
+                yield waiting.popleft(), second
+            waiting.append(piece)
+            nbytes += piece.values.nbytes
+        yield piece, phase
+    while waiting:
+        yield waiting.popleft(), second

@@ -2,8 +2,8 @@
 
 Each rank owns one slice of the vector: it averages that slice over its group, gossips it with the ranks that own the
 same slice in other groups, and sends it to its group. So one vector leaves a node for each neighbor of its group,
-whatever the number of its ranks, and `2 (k - 1)/k` vectors where k groups form a clique. There are as many slices as
-the smallest group has ranks, so that each slice has an owner in every group.
+whatever the number of its ranks, and `2 (k - 1)/k` vectors where k groups form a clique, or up to three on a dense
+lattice. There are as many slices as the smallest group has ranks, so that each slice has an owner in every group.
 
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119
 (super-learners).
@@ -28,7 +28,7 @@ from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_ave
 from hvd_gossip.comm.transport.messages import MessageTransport
 from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, is_sliced
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
@@ -108,15 +108,17 @@ class GroupTransport(BackendTransport):
         if topology.groups is not self._groups:
             self._join(topology.groups)
         row = self._row_of(topology.owners)
+        between = [*row.sources.tolist(), *row.destinations.tolist()]
         if topology.between.n == 1:
             self._format.gossip = keep_means
-        elif sliced_cliques(topology.between, self._is_compressed):
+        elif is_sliced(topology.between, self._is_compressed):
             self._cliques.prepare(topology, row)
             self._format.gossip = self._cliques.average
+            between = self._cliques.peers
         else:
             self._direct.prepare(topology.owners, row)
             self._format.gossip = self._direct.average
-        self.peers = sorted({*self._others.sources, *row.sources.tolist(), *row.destinations.tolist()})
+        self.peers = sorted({*self._others.sources, *between})
 
     def _join(self, groups: np.ndarray) -> None:
         """Find this rank's group, and whether groups pass their slices around rings; all ranks decide alike."""

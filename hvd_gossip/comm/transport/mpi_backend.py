@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.transport.backend import TCP_PIECE_BYTES, Backend, Slices
+from hvd_gossip.comm.transport.backend import PIECE_BYTES, TCP_PIECE_BYTES, Backend, Slices
 from hvd_gossip.comm.transport.base import EAGER_BYTES
 from hvd_gossip.comm.transport.chunks import MAX_IN_FLIGHT_BYTES, Arrivals, Edges, Neighbors, Window, memory_of
 from hvd_gossip.mixing.kernels.weighted_average import rounded
@@ -26,8 +26,6 @@ from hvd_gossip.utils import accelerator
 
 __all__ = ["ChunkedBackend", "MpiBackend"]
 
-PIECE_BYTES = 1 << 20
-"""Bytes of a piece on a node and with RDMA: its slices are still in cache when they are averaged."""
 FIRST_PIECES = 2
 """Pieces of `TCP_PIECE_BYTES` at the beginning of a vector; the members' proposals travel meanwhile."""
 
@@ -70,7 +68,7 @@ class MpiBackend(Backend):
         self.needs_staging = not is_direct
         self._waited = 0.0
         self._window = Window(latency)
-        # Exchanges of slices are only paced after `piece_lengths` has set these two attributes.
+        # Exchanges of slices are only paced after `pace` has set these two attributes.
         self._arrivals: Arrivals | None = None
         self._call_bytes = 1
         self._free: list[Space] = []
@@ -107,12 +105,15 @@ class MpiBackend(Backend):
     def in_flight(self) -> int:
         return self._window.size(self._call_bytes)
 
+    def pace(self, call_bytes: int, calls: int) -> None:
+        self._call_bytes = call_bytes
+        self._arrivals = Arrivals(self._window, call_bytes, calls)
+
     def piece_lengths(self, peers: Neighbors, vector: Tensor, itemsize: int) -> Iterator[int]:
         degree = peers.degrees[0]
         members = degree + 1
         nbytes = self._slice_bytes(self.piece_bytes, members)
-        self._call_bytes = degree * nbytes
-        self._arrivals = Arrivals(self._window, self._call_bytes, 2 * vector.nbytes // self.piece_bytes)
+        self.pace(degree * nbytes, 2 * vector.nbytes // self.piece_bytes)
         # The vector must have more than the first pieces even in 16 bits, or nobody would wait for the proposals.
         if self.chunk_bytes <= EAGER_BYTES and 2 * vector.numel() > FIRST_PIECES * members * nbytes:
             self._proposal = torch.tensor([self._window.queue_bytes() or self.piece_bytes], device="cpu")

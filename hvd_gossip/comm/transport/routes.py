@@ -18,7 +18,7 @@ from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies import derived
-from hvd_gossip.graphs.topologies.derived import GroupMeans, is_single_group, sliced_cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, is_single_group, is_sliced
 from hvd_gossip.mixing.base import Buffers
 
 __all__ = ["Routes", "direct_transport"]
@@ -36,7 +36,7 @@ def direct_transport(graphs: DistGraphs, average: NeighborAverage, group: TorchG
 
 
 class Routes:
-    """The transports of cliques, of groups on a graph, and of a large group of all ranks; ranks create them together.
+    """The transports of slices, of groups on a graph, and of a large group of all ranks; ranks create them together.
 
     Args:
         graphs: communicators with all neighbors, which these transports use in turn.
@@ -72,7 +72,7 @@ class Routes:
             return self._mean
         if isinstance(topology, GroupMeans):
             return self.groups
-        if sliced_cliques(topology, self._is_compressed) and not direct.keeps_cliques(topology):
+        if is_sliced(topology, self._is_compressed) and not direct.keeps_cliques(topology):
             return self._cliques
         return direct
 

@@ -15,11 +15,14 @@ from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport, split
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import Partition, Shuffled
+from hvd_gossip.graphs.topologies.lattices import Lattice
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.mixing.kernels.weighted_average import matrix_average, weighted_average
+from hvd_gossip.mixing.kernels.window_means import WindowMeans
 from hvd_gossip.mixing.layout import ALIGNMENT
 
 __all__ = ["SharedTransport"]
@@ -27,7 +30,7 @@ __all__ = ["SharedTransport"]
 MAX_PREPARED = 256
 """Rows or graphs that stay prepared."""
 MAX_READ_VECTORS = 8
-"""Unless slices are computed, a larger group of a partition passes over memory less often by messages of slices."""
+"""Unless slices are computed, a larger group or a denser lattice passes over memory less often by messages."""
 MEAN_BYTES = 256 << 10
 """The mean of a group is taken in pieces that stay in cache until they are copied to the members."""
 
@@ -107,7 +110,8 @@ class SharedTransport(Transport):
         by_means = isinstance(topology, Partition) and topology.cliques and (by_slices or len(row.sources))
         if not (by_slices or by_means):
             # Graphs that are drawn at random give a rank the same row again and again.
-            key = row.self_weight, row.sources.tobytes(), row.source_weights.tobytes(), row.destinations.tobytes()
+            edges = row.sources.tobytes(), row.destinations.tobytes()
+            key = row.self_weight, row.source_weights.tobytes(), edges, topology.lattice
         if (graph := self._prepared.get(key)) is None:
             if len(self._prepared) == MAX_PREPARED:
                 del self._prepared[next(iter(self._prepared))]
@@ -115,7 +119,7 @@ class SharedTransport(Transport):
                 kernels = SharedTransport.slice_mean_kernels if by_means else SharedTransport.slice_kernels
                 graph = PreparedGraph(self._everybody, partial(kernels, topology=topology), {})
             else:
-                graph = prepare_row(self._memory, row)
+                graph = prepare_row(self._memory, row, topology.lattice)
                 if by_means:
                     graph = graph._replace(prepare_kernels=partial(SharedTransport.mean_kernels, topology=topology))
             self._prepared[key] = graph
@@ -127,7 +131,7 @@ class SharedTransport(Transport):
 
     def keeps_cliques(self, topology: Topology) -> bool:
         is_large = topology.degree >= MAX_READ_VECTORS and self._memory.nbytes >= CHUNK_BYTES
-        return self._is_sliced or not (is_large and isinstance(topology, Partition))
+        return self._is_sliced or not (is_large and (isinstance(topology, Partition) or topology.lattice))
 
     def publish(self, x: Buffers) -> Buffers:
         self._memory.wait()
@@ -154,7 +158,7 @@ class SharedTransport(Transport):
             memory.wait()
         return 0
 
-    def row_kernels(self, x: Buffers, results: Buffers, row: Row) -> list[Kernel]:
+    def row_kernels(self, x: Buffers, results: Buffers, row: Row, lattice: Lattice | None) -> list[Kernel]:
         """Return the pieces of this rank's row."""
         kernels = []
         for index, (vector, result) in enumerate(zip(x, results, strict=True)):
@@ -163,11 +167,15 @@ class SharedTransport(Transport):
             # The compiled functions need no temporaries; others stay in cache piece by piece.
             piece_bytes = self._piece_bytes or (vector.nbytes if weighted.is_compiled(vector) else CHUNK_BYTES)
             length = max(1, piece_bytes // dtype.itemsize)
-            neighbors = [self._memory.segments[rank].vectors[index] for rank in row.sources.tolist()]
-            pieces = zip(*(split(v, length) for v in (result, vector, *neighbors)), strict=True)
+            is_compiled = compiled_mean.can_average(as_real(vector), dtype)
+            windows = WindowMeans(lattice, self._rank, 1) if lattice and is_compiled else None
+            sources = (windows.sources if windows else row.sources).tolist()
+            terms = [vector if rank == self._rank else self._memory.segments[rank].vectors[index] for rank in sources]
+            pieces = zip(*(split(v, length) for v in (result, vector, *terms)), strict=True)
             for i, (out, own, *parts) in enumerate(pieces):
                 end = min(len(vector), (i + 1) * length // numbers)
-                kernels.append(Kernel(weighted.prepare(out, own, parts), index, end))
+                compute = windows.prepare([out], parts, dtype) if windows else weighted.prepare(out, own, parts)
+                kernels.append(Kernel(compute, index, end))
         return kernels
 
     def slice_kernels(self, x: Buffers, results: Buffers, topology: Topology) -> list[Kernel]:
@@ -215,7 +223,7 @@ def pieces_of_mean(
         yield Kernel(partial(average.mix_in_memory, terms, written), buffer, end)
 
 
-def prepare_row(memory: SharedBuffers, row: Row) -> PreparedGraph:
+def prepare_row(memory: SharedBuffers, row: Row, lattice: Lattice | None) -> PreparedGraph:
     """Return whom a rank waits for where it computes its own row."""
     peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
-    return PreparedGraph(peers, partial(SharedTransport.row_kernels, row=row), {})
+    return PreparedGraph(peers, partial(SharedTransport.row_kernels, row=row, lattice=lattice), {})

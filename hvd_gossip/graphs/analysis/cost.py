@@ -6,6 +6,7 @@ The ranks of a node share its link to the network, and every link transfers in b
 `t = o max_i(out_i + in_i) + latency + max(inter-node bytes / bandwidth, intra-node bytes / bandwidth)`
 
 The members of a clique send slices in two phases, `2 (g - 1)/g` of the parameters each, and the latency counts twice.
+So do the g members of a block of a dense lattice. In a third phase, they send `k/g` to the adjacent blocks.
 
 Source: Culler et al., LogP: Towards a Realistic Model of Parallel Computation (1993), doi:10.1145/155332.155333;
 Rabenseifner, Optimization of Collective Reduction Operations (2004), doi:10.1007/978-3-540-24685-5_1 (allreduce).
@@ -26,6 +27,7 @@ from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologi
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas, check_topology, edges_of
 from hvd_gossip.graphs.topologies.cliques import Cliques
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition, sliced_cliques
+from hvd_gossip.graphs.topologies.lattices import Lattice, halo_messages
 from hvd_gossip.utils.option_checks import check_number
 
 __all__ = [
@@ -71,7 +73,8 @@ def gossip_cost(
 ) -> Cost:
     """Return the cost of a step on a graph.
 
-    A rank sends all its parameters to each of its out-neighbors, except in cliques and in groups, which send slices.
+    A rank sends all its parameters to each of its out-neighbors, except in cliques, dense lattices and groups, which
+    send slices.
 
     Args:
         topology: the graph of the round.
@@ -102,15 +105,17 @@ def gossip_cost(
         nodes_of_groups = nodes[groups.order[groups.starts[:-1]]]
         between = gossip_cost(topology.between, parameters, machine, bytes_per_parameter, nodes_of_groups)
         return cost_in_turn(inside, between, int(groups.sizes.min()))
-    if cliques := sliced_cliques(topology, is_compressed):
+    if cliques := sliced_cliques(topology, is_compressed, tuple(nodes.tolist())):
         returned_size = size if isinstance(topology, Partition) else full_size
+        if topology.lattice and cliques.largest < topology.n:
+            return lattice_cost(topology.lattice, cliques, size, returned_size, machine, nodes)
         return clique_cost(cliques, size + returned_size, machine, nodes)
     return edge_cost(topology, size, machine, nodes)
 
 
 def sends_slices(topology: Topology) -> bool:
     """Return whether ranks may send less on a graph than all parameters along each edge."""
-    return isinstance(topology, GroupMeans) or topology.cliques is not None
+    return isinstance(topology, GroupMeans) or topology.lattice is not None or topology.cliques is not None
 
 
 def clique_cost(cliques: Cliques, size: float, machine: Machine, nodes: np.ndarray) -> Cost:
@@ -122,13 +127,36 @@ def clique_cost(cliques: Cliques, size: float, machine: Machine, nodes: np.ndarr
         machine: the nodes and links.
         nodes: the node of each rank, numbers from 0 on, shape [n].
     """
-    near = Cliques(cliques.labels * (int(nodes.max()) + 1) + nodes).sizes
-    bytes_per_peer = size / cliques.sizes
-    intra_bytes = float(((near - 1) * bytes_per_peer).max())
-    inter_bytes = float(np.bincount(nodes, (cliques.sizes - near) * bytes_per_peer).max())
+    intra_bytes, inter_bytes = clique_bytes(cliques, size, nodes)
     peers = cliques.largest - 1
     sent_bytes = size * peers / cliques.largest
-    return step_cost(sent_bytes, 2.0 * peers, 4 * peers, intra_bytes, inter_bytes, machine, latencies=2)
+    link_bytes = float(intra_bytes.max()), float(np.bincount(nodes, inter_bytes).max())
+    return step_cost(sent_bytes, 2.0 * peers, 4 * peers, *link_bytes, machine, latencies=2)
+
+
+def clique_bytes(cliques: Cliques, size: float, nodes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return what each rank sends to the members of its clique on its own node, and to those on other nodes."""
+    near = Cliques(cliques.labels * (int(nodes.max()) + 1) + nodes).sizes
+    bytes_per_peer = size / cliques.sizes
+    return (near - 1) * bytes_per_peer, (cliques.sizes - near) * bytes_per_peer
+
+
+def lattice_cost(
+    lattice: Lattice, blocks: Cliques, size: float, returned_size: float, machine: Machine, nodes: np.ndarray
+) -> Cost:
+    """Return the cost of a lattice of several blocks, which scatter `size` bytes and gather `returned_size`."""
+    intra_bytes, inter_bytes = clique_bytes(blocks, size + returned_size, nodes)
+    firsts = blocks.starts[:-1]
+    # Adjacent blocks share a node only if both lie within it.
+    follows_border = nodes[firsts] != nodes[firsts - 1]
+    for rows, leaves_node in ((lattice.after, follows_border), (lattice.before, np.roll(follows_border, -1))):
+        halo_bytes = rows * size / blocks.sizes
+        inter_bytes += halo_bytes * leaves_node[blocks.labels]
+        intra_bytes += halo_bytes * ~leaves_node[blocks.labels]
+    sent_bytes = float((intra_bytes + inter_bytes).max())
+    messages = float((2 * (blocks.sizes - 1) + halo_messages(lattice, blocks)).max())
+    link_bytes = float(intra_bytes.max()), float(np.bincount(nodes, inter_bytes).max())
+    return step_cost(sent_bytes, messages, 2 * messages, *link_bytes, machine, latencies=3)
 
 
 def staged_mean_seconds(n: int, stages: Sequence[Sequence[Sequence[int]]], size: float, machine: Machine) -> float:

@@ -19,6 +19,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_edges
+from hvd_gossip.graphs.topologies.lattices import Lattice, lattice_of_row
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -206,6 +207,30 @@ class Topology(ABC):
         if len(first.sources) and not np.array_equal(self.row(int(first.sources[0])).sources[1:], first.sources[1:]):
             return None
         return cliques_of_edges(self.n, *edges_of(self.matrix()))
+
+    @cached_property
+    def lattice(self) -> Lattice | None:
+        """The dense ring lattice that W is, or None.
+
+        In such a lattice, every replica gives equal weights to the same run of at least four replicas around it.
+
+        :meta private:
+        """
+        return self._find_lattice()
+
+    def _find_lattice(self) -> Lattice | None:
+        # One row rules out most graphs, so that the others need not be computed.
+        first = self.row(0)
+        lattice = lattice_of_row(self.n, first.sources, first.source_weights)
+        if lattice is None:
+            return None
+        rows, columns, weights = self.coordinates()
+        is_edge = rows != columns
+        offsets = (columns.astype(np.int64) - rows + lattice.before) % self.n
+        has_edges = is_edge.sum() == self.n * lattice.k and offsets.max() <= lattice.k
+        expected = np.where(is_edge, first.source_weights[0], 1 - lattice.k * first.source_weights[0])
+        has_weights = len(weights) == self.n * (lattice.k + 1) and np.allclose(weights, expected, rtol=1e-11, atol=0)
+        return lattice if has_edges and has_weights else None
 
     @property
     def symmetric(self) -> bool:

@@ -10,6 +10,7 @@ import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology, check_replicas, matrix_from_rows
 from hvd_gossip.graphs.topologies.cliques import Cliques
+from hvd_gossip.graphs.topologies.lattices import Lattice, lattice_of_row
 
 __all__ = ["Cayley", "Circulant", "Shift"]
 
@@ -112,6 +113,10 @@ class Cayley(Topology):
                 labels[rank] = rank
                 labels[self._neighbors(np.asarray(rank), 1)] = rank
         return Cliques(labels)
+
+    def _find_lattice(self) -> Lattice | None:
+        is_ring = max(self.shape) == self.n or self.degree == self.n - 1
+        return lattice_of_row(self.n, self._offsets, self._weights) if is_ring else None
 
     @property
     def symmetric(self) -> bool:

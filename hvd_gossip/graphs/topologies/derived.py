@@ -9,16 +9,36 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology
-from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_labels
+from hvd_gossip.graphs.topologies.cliques import Cliques, Nodes, cliques_of_labels
+from hvd_gossip.graphs.topologies.lattices import blocks_of
 
-__all__ = ["GroupMeans", "Hierarchical", "Partition", "Permuted", "Shuffled", "is_single_group", "sliced_cliques"]
+__all__ = [
+    "GroupMeans",
+    "Hierarchical",
+    "Partition",
+    "Permuted",
+    "Shuffled",
+    "is_single_group",
+    "is_sliced",
+    "sliced_cliques",
+]
 
 MAX_CLIQUE = 64
 """A partition with a single group of more replicas is an allreduce, so that no rank connects to all others."""
 
 
-def sliced_cliques(topology: Topology, is_compressed: bool) -> Cliques | None:
-    """Return the cliques that average by reduce-scatter and allgather, or None if whole vectors are exchanged."""
+def is_sliced(topology: Topology, is_compressed: bool) -> bool:
+    """Return whether `sliced_cliques` finds any, which does not depend on the nodes."""
+    return topology.lattice is not None or sliced_cliques(topology, is_compressed) is not None
+
+
+def sliced_cliques(topology: Topology, is_compressed: bool, nodes: Nodes = ()) -> Cliques | None:
+    """Return the replicas that average by reduce-scatter and allgather, or None if whole vectors are exchanged.
+
+    These are the cliques of the graph, or the blocks of a dense lattice.
+    """
+    if topology.lattice:
+        return blocks_of(topology.lattice, nodes)
     cliques = topology.cliques
     # Except in a partition, the results of 16-bit slices return in 32 bits, which saves nothing among three ranks.
     if cliques and is_compressed and cliques.largest == 3 and not isinstance(topology, Partition):
@@ -92,6 +112,9 @@ class Permuted(Topology):
     def _find_cliques(self) -> Cliques | None:
         cliques = self.base.cliques
         return Cliques(cliques.labels[np.argsort(self.permutation)]) if cliques else None
+
+    def _find_lattice(self) -> None:
+        """Return None: the blocks of a lattice consist of consecutive replicas."""
 
     @property
     def symmetric(self) -> bool:
@@ -257,6 +280,9 @@ class Partition(Topology):
     def _find_cliques(self) -> Cliques | None:
         return cliques_of_labels(self.groups)
 
+    def _find_lattice(self) -> None:
+        """Return None: even a single group takes one mean for all of its members."""
+
     def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
         return self._degrees[ranks]
 
@@ -321,6 +347,14 @@ class GroupMeans(Topology):
 
     def _find_cliques(self) -> None:
         """Return None: the means of groups are taken first, and only `between` can be averaged in cliques."""
+
+    def _find_lattice(self) -> None:
+        """Return None, for the same reason."""
+
+    def nodes_of_groups(self, nodes: Nodes) -> Nodes:
+        """Return the node of each group's first rank, given the node of each rank."""
+        firsts = np.unique(self.groups, return_index=True)[1]
+        return tuple(nodes[first] for first in firsts.tolist()) if nodes else ()
 
 
 class SliceOwners(Topology):

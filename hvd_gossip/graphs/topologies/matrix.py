@@ -18,6 +18,7 @@ from hvd_gossip.graphs.topologies.base import (
     self_weight_of,
 )
 from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_edges
+from hvd_gossip.graphs.topologies.lattices import MIN_DEGREE, Lattice
 from hvd_gossip.graphs.topologies.rounding import undo_rounding
 
 __all__ = [
@@ -188,6 +189,9 @@ class LocalTopology(SymmetricTopology):
     def _find_cliques(self) -> Cliques | None:
         # Rows with room for one neighbor make pairs. Random schedules have a new such graph in every round.
         return None if self.max_nnz() <= 2 * self.n else super()._find_cliques()
+
+    def _find_lattice(self) -> Lattice | None:
+        return None if self.max_nnz() <= MIN_DEGREE * self.n else super()._find_lattice()
 
     def matrix(self) -> scipy.sparse.csr_array:
         matrix = matrix_from_rows(*self._rows(np.arange(self.n)))

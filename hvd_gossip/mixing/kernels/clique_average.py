@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
+from typing import cast
 
 import numpy as np
 import torch
@@ -11,12 +12,14 @@ from torch import Tensor
 
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.topologies.derived import Partition
+from hvd_gossip.graphs.topologies.lattices import Lattice
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
+from hvd_gossip.mixing.kernels.window_means import WindowMeans
 
-__all__ = ["CliqueAverage", "MeanInPlace", "WireFormat", "returned_dtype"]
+__all__ = ["BlockAverage", "CliqueAverage", "FloatFormat", "MeanInPlace", "WireFormat", "returned_dtype"]
 
 
 class WireFormat(ABC):
@@ -42,6 +45,7 @@ class WireFormat(ABC):
         Args:
             own: the owner's encoded slice.
             parts: the encoded slice of each member, `[g, length]`. The owner's row is free for any use.
+                A block of a lattice has the rows of its halo above and below.
             dtype: the real dtype of the members' vectors.
         """
 
@@ -87,37 +91,35 @@ def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dt
     sent = sent_dtype(dtype, compression)
     if sent == dtype.to_real() or isinstance(topology, Partition):
         return sent
-    # Unrounded corrections give the same bits as an exchange of whole vectors.
+    # Rounded corrections would not add up to zero, and so would move the mean of the replicas.
     return accumulation_dtype(dtype.to_real())
 
 
-class CliqueAverage(WireFormat):
-    """The wire format of a clique: floating-point numbers, which may be rounded to 16 bits.
+class FloatFormat(WireFormat):
+    """Floating-point numbers, which may be rounded to 16 bits.
 
-    In a `Partition` the owner takes one mean for all. In other graphs it computes the row of each member as that member
-    would, so that results do not depend on the transport. With a compression Q it returns the corrections
-    `sum_j W[i, j] (Q(x_j) - Q(x_i))`, which the members add: a rounded mean would swallow small updates.
+    With a compression Q, the owner returns the corrections `sum_j W[i, j] (Q(x_j) - Q(x_i))`, which the members add: a
+    rounded mean would swallow small updates.
 
     Args:
-        topology: W, which has cliques.
-        replica: a member of the clique.
+        topology: W.
+        members: the replicas of the group, in ascending order.
+        replica: one of them.
         compression: the dtype that exchanged values are rounded to, or None.
 
     Attributes:
-        members: the replicas of the clique, in ascending order.
+        members: as given.
         place: the index of `replica` among them.
-        weights: of the members in a `Partition`, and otherwise None.
+        weights: of the members if all get the same mean, and otherwise None.
     """
 
-    def __init__(self, topology: Topology, replica: int, compression: torch.dtype | None) -> None:
-        assert topology.cliques
-        self.members: list[int] = topology.cliques.members(replica).tolist()
-        self.place = self.members.index(replica)
+    weights: list[float] | None = None
+
+    def __init__(self, topology: Topology, members: list[int], replica: int, compression: torch.dtype | None) -> None:
+        self.members = members
+        self.place = members.index(replica)
         self._topology = topology
         self._compression = compression
-        self.weights = topology.weights[self.members].tolist() if isinstance(topology, Partition) else None
-        self._mean = WeightedMean(self.weights) if self.weights else None
-        self._rows: dict[Hashable, CompiledMeans | list[WeightedAverage]] = {}
 
     def returned_dtype(self, dtype: torch.dtype) -> torch.dtype:
         """Return the dtype of the results for vectors of `dtype`."""
@@ -125,6 +127,60 @@ class CliqueAverage(WireFormat):
 
     def encode(self, values: Tensor) -> Tensor:
         return rounded(values, sent_dtype(values.dtype, self._compression))
+
+    def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
+        if sent_dtype(own.dtype, self._compression) == own.dtype:
+            super().apply(out, own, result)
+        else:
+            torch.add(own, result, out=out)
+
+
+class BlockAverage(FloatFormat):
+    """The wire format of a block of a dense lattice, whose owner computes the means of sliding windows.
+
+    Args:
+        topology: W, which is a dense lattice.
+        members: the replicas of the block, which are consecutive.
+        replica: one of them.
+        compression: as for `FloatFormat`.
+        keeps_pieces: whether an exchange that fails has to leave each piece either averaged or unchanged.
+    """
+
+    def __init__(
+        self, topology: Topology, members: list[int], replica: int, compression: torch.dtype | None, keeps_pieces: bool
+    ) -> None:
+        super().__init__(topology, members, replica, compression)
+        self._means = WindowMeans(cast("Lattice", topology.lattice), members[0], len(members))
+        self._keeps_pieces = keeps_pieces
+
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        rows_above = self._means.lattice.before if len(parts) > len(self.members) else 0
+        parts[rows_above + self.place].copy_(own)
+        return self._means.compute(parts, dtype)
+
+    def receiver(self, out: Tensor, results: Tensor, length: int) -> Tensor:
+        is_plain = sent_dtype(out.dtype, self._compression) == out.dtype
+        return out if is_plain and not self._keeps_pieces else super().receiver(out, results, length)
+
+
+class CliqueAverage(FloatFormat):
+    """The wire format of a clique.
+
+    In a `Partition` the owner takes one mean for all. In other graphs it computes the row of each member as that member
+    would, so that results do not depend on the transport.
+
+    Args:
+        topology: W, which has cliques.
+        replica: a member of the clique.
+        compression: as for `FloatFormat`.
+    """
+
+    def __init__(self, topology: Topology, replica: int, compression: torch.dtype | None) -> None:
+        assert topology.cliques
+        super().__init__(topology, topology.cliques.members(replica).tolist(), replica, compression)
+        self.weights = topology.weights[self.members].tolist() if isinstance(topology, Partition) else None
+        self._mean = WeightedMean(self.weights) if self.weights else None
+        self._rows: dict[Hashable, CompiledMeans | list[WeightedAverage]] = {}
 
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
         parts[self.place].copy_(own)
@@ -140,12 +196,6 @@ class CliqueAverage(WireFormat):
             return mean
         corrections = subtract(mean, terms, out=terms)
         return rounded(corrections.view(-1), parts.dtype).view(parts.shape)
-
-    def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
-        if sent_dtype(own.dtype, self._compression) == own.dtype:
-            out.copy_(result)
-        else:
-            torch.add(own, result, out=out)
 
     def mix_in_memory(self, vectors: Sequence[Tensor], outs: Mapping[int, Tensor]) -> None:
         """Do all steps at once in a `Partition` whose vectors this rank can read.

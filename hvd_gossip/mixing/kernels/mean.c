@@ -106,3 +106,5 @@ widen_float16(uint32_t bits)
 
 #define OF_TYPE(name) name##_float16
 #include "sixteen_bits.h"
+
+#include "windows.h"

@@ -17,6 +17,7 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.updates import lerp, subtract
+from hvd_gossip.mixing.kernels.window_means import WindowMeans
 
 __all__ = ["MatrixAverage", "WeightedAverage", "WeightedMean", "matrix_average", "rounded", "weighted_average"]
 
@@ -203,6 +204,9 @@ class MatrixAverage:
         dtype = sent_dtype(vectors[0].dtype, self._compression)
         graph, compression = self._topology, None if dtype == vectors[0].dtype else dtype
         if compiled_mean.can_average(vectors[0], dtype):
+            if graph.lattice:
+                windows = WindowMeans(graph.lattice, 0, self.size)
+                return windows.prepare(vectors, [vectors[rank] for rank in windows.sources.tolist()], dtype)
             if isinstance(graph, Shuffled) and (even := even_rows(graph.base, compression)):
                 # The numbers of the rows stay in each round, and only their terms change.
                 (means, rows), ranks = even, graph.permutation.tolist()

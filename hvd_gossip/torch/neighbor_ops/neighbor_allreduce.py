@@ -52,6 +52,9 @@ def neighbor_allreduce(
 
     Rank i gets `y_i = w_i x_i + sum_j r_ij s_ji x_j`. Sums are computed in at least float32.
 
+    A dense ring lattice :ref:`travels in slices <ada:Dense graphs travel in slices>`, unless a rank passes its own
+    weights or `enable_topo_check` is off.
+
     Args:
         tensor: A floating-point or complex tensor with the same shape and dtype on every rank.
         graph: A graph name, a `Topology` or a networkx graph. Default: the graph of `set_topology`.
@@ -146,8 +149,14 @@ def _allreduce(
             if is_dynamic:
                 with channel.waiting_for(sources, "in neighbor_allreduce"):
                     channel.dynamic.average(row, vector, scales)
+                return
+            place = f"in neighbor_allreduce on graph {topology.name!r}"
+            if enable_topo_check and topology.lattice and all_use_graph_weights(channel, src_weights):
+                channel.slices.prepare(topology, row)
+                with channel.waiting_for(channel.slices.peers, place):
+                    channel.slices.average([vector], [vector])
             else:
-                with channel.waiting_for(sources, f"in neighbor_allreduce on graph {topology.name!r}"):
+                with channel.waiting_for(sources, place):
                     channel.average.average(channel.graphs[topology], row, vector)
 
         where = "dynamic edges" if is_dynamic else f"graph {topology.name!r}"
@@ -162,6 +171,11 @@ def _allreduce(
         )
 
     return context.queue.submit("neighbor_allreduce", name, prepare, nonblocking, enable_topo_check)
+
+
+def all_use_graph_weights(channel: Channel, src_weights: Weights | None) -> bool:
+    """Return whether no rank has passed weights of its own, which the owner of a slice would not know."""
+    return not any(channel.checks.allreduce_sum([src_weights is not None], "begin neighbor_allreduce"))
 
 
 def build_row(

@@ -12,7 +12,7 @@ from triton.runtime.jit import mangle_type
 from hvd_gossip.compression import few_bits, four_bits
 from hvd_gossip.compression.few_bits import gpu as few_bit_kernels
 from hvd_gossip.compression.four_bits import gpu
-from hvd_gossip.mixing.kernels import gpu_tiles, gpu_updates, updates
+from hvd_gossip.mixing.kernels import gpu_tiles, gpu_updates, gpu_windows, updates, window_means
 
 TARGETS = {
     "sm_80": (GPUTarget("cuda", 80, 32), "ptx", "cubin"),
@@ -34,8 +34,8 @@ def compile_launch(kernel, tiles, *arguments, **constants):
 
 
 if __name__ == "__main__":
-    modules = (gpu, few_bit_kernels, gpu_updates)
-    for job, module in zip((four_bits, few_bits, updates), modules, strict=True):
+    modules = (gpu, few_bit_kernels, gpu_updates, gpu_windows)
+    for job, module in zip((four_bits, few_bits, updates, window_means), modules, strict=True):
         module.launch = compile_launch
         job.KERNELS.triton = lambda *_, module=module: module
         for dtype in sys.argv[2:]:

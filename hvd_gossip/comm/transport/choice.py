@@ -25,8 +25,9 @@ __all__ = ["TRANSPORTS", "TransportChoice", "check_transport"]
 logger = get_logger(__name__)
 
 TRANSPORTS = ("auto", "mpi", *BACKENDS)
-MAX_PEERS, SCANNED_ROUNDS = 64, 1024
-"""NCCL never closes a connection: a rank meets at most so many others, as far as so many rounds tell."""
+MAX_PEERS = 64
+"""NCCL never closes a connection, so a schedule that keeps finding new peers for a rank has to stop at this many."""
+SCANNED_ROUNDS = 1024
 
 
 def check_transport(option: str, name: str, choices: tuple[str, ...] = TRANSPORTS) -> None:
@@ -191,18 +192,30 @@ class TransportChoice:
         repeats = schedule.period is not None or isinstance(schedule, GroupCycle)
         if self.group is None or repeats or schedule.n <= MAX_PEERS + 1:
             return lambda round: round
-        peers, own = set[int](), SCANNED_ROUNDS
-        for t in range(SCANNED_ROUNDS):
-            row = schedule(t, 0).row(replica)
-            peers.update(row.sources.tolist(), row.destinations.tolist())
-            if len(peers) > MAX_PEERS:
-                own = max(1, t)
-                break
+        own = rounds_with_few_peers(schedule, replica)
         if (rounds := min(self._world.allgather(own))) == SCANNED_ROUNDS:
             return lambda round: round
         if self._world.rank == 0:
             warn_user(
-                f"{self.name} repeats the first {rounds} rounds of graph {schedule.name!r}, so that each rank connects "
-                f"to at most {MAX_PEERS} others. Use transport mpi to get a new graph in every round."
+                f"{self.name} repeats the first {rounds} rounds of graph {schedule.name!r}, so that no rank keeps "
+                f"connecting once it has {MAX_PEERS} peers. Use transport mpi to get a new graph in every round."
             )
         return lambda round: round % rounds
+
+
+def rounds_with_few_peers(schedule: Schedule, replica: int) -> int:
+    """Return the first round that would add peers of a replica beyond the limit, or else `SCANNED_ROUNDS`.
+
+    The first round cannot be avoided. Dense lattices do not count, because their blocks lie within each other.
+    """
+    peers: set[int] = set()
+    for index in range(SCANNED_ROUNDS):
+        topology = schedule(index, 0)
+        if topology.lattice:
+            continue
+        row = topology.row(replica)
+        known = len(peers)
+        peers.update(row.sources.tolist(), row.destinations.tolist())
+        if index and len(peers) > max(known, MAX_PEERS):
+            return index
+    return SCANNED_ROUNDS

@@ -19,9 +19,11 @@ import threading
 import time
 import warnings
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
@@ -38,8 +40,11 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
 from hvd_gossip.comm.transport import batches, choice, messages, script_group, subgroups, torch_group
 from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.compression import four_bits
 from hvd_gossip.ddp import int4_hook, state as hooks
+from hvd_gossip.graphs import ring_lattice
 from hvd_gossip.mean_gradients import buckets, exchange, reducer, rounds
 from hvd_gossip.mixing.kernels.segments import Kernels
 from hvd_gossip.mixing.traffic import Traffic
@@ -55,14 +60,21 @@ CPU = torch.device("cpu")
 SHRINKING = 1024
 WARMUP_STEPS = 6
 TIMED_STEPS = 10
-KERNEL_MODULES = ["compression.four_bits.gpu", "compression.few_bits.gpu", "mixing.kernels.gpu_updates"]
+KERNEL_MODULES = [
+    "compression.four_bits.gpu",
+    "compression.few_bits.gpu",
+    "mixing.kernels.gpu_updates",
+    "mixing.kernels.gpu_windows",
+]
 DECENTRALIZED: dict[str, dict[str, Any]] = {
     "gossip": {"algorithm": "gossip"},
     "dpsgd, 2 neighbors": {"graph": "ada:k0=2"},
     "dpsgd, 6 neighbors": {"graph": "ada:k0=6"},
 }
-RANKS = {"mean": 2, "decentralized": 8}
-"""The mean's exchange can pretend any number of peers. The other methods need real ranks."""
+RANKS = {"mean": 2, "decentralized": 8, "lattice": 1}
+"""The exchanges of the mean and of a lattice can pretend any number of peers. The other methods need real ranks."""
+LATTICE_NODES = [rank - rank % 6 for rank in range(1008)]
+LATTICE_DEGREES = (112, 16)
 
 
 def nothing(*_: object) -> None:
@@ -234,7 +246,9 @@ def model_lengths() -> dict[str, list[int]]:
 
 def pretend_gpu(stack: ExitStack) -> None:
     """Take the code paths of a GPU, up to the launch of each kernel, with short buckets and chunks."""
-    modules = {f"hvd_gossip.{name}": import_module(f"hvd_gossip.{name}") for name in KERNEL_MODULES}
+    # An older release may lack a module.
+    names = filter(find_spec, [f"hvd_gossip.{name}" for name in KERNEL_MODULES])
+    modules = {name: import_module(name) for name in names}
     replace(stack, *[(module, "launch", lambda *_, **__: None) for module in modules.values()])
     replace(
         stack,
@@ -332,6 +346,32 @@ def time_decentralized(clock: Clock, lengths: list[int]) -> Iterator[tuple[str, 
             optimizer.gossip.cancel_pending()
 
 
+def time_lattices(clock: Clock, lengths: list[int]) -> Iterator[tuple[str, float]]:
+    """Yield the ms of one average on a lattice of 1,008 ranks, as it is chosen and by whole vectors."""
+    x = [torch.ones(sum(lengths) // SHRINKING)]
+    world = MagicMock(rank=0, size=len(LATTICE_NODES), nodes=lambda: LATTICE_NODES)
+    graphs: Any = SimpleNamespace(world=world, comm=None, _exclude=())
+    graphs.edges = partial(DistGraphs.edges, graphs)
+    with ExitStack() as stack:
+        stub_out(stack, world.size)
+        pretend_gpu(stack)
+        group = create_network("optimizer", LATTICE_NODES, has_collectives=True).backend._group  # type: ignore[attr-defined]
+        settings = messages.NeighborAverage()
+        direct = direct_transport(graphs, settings, group)
+        routes = Routes(graphs, settings, group)
+        for k in LATTICE_DEGREES:
+            lattice = ring_lattice(world.size, k)
+            for suffix, transport in (("", routes.find(lattice, direct)), (", whole", direct)):
+                transport.prepare(lattice, lattice.row(0))
+                times = []
+                # Whole vectors take seconds.
+                for _ in range(3 if transport is direct else TIMED_STEPS):
+                    begin = clock.now()
+                    transport.average(x, x)
+                    times.append(clock.now() - begin)
+                yield f"average, {k} neighbors, 168x6{suffix}", median(times[1:])
+
+
 def run_rank(kind: str, layouts: list[str]) -> None:
     """Measure one kind of method, and let rank 0 print each figure as a line of JSON."""
     warnings.simplefilter("ignore")
@@ -340,9 +380,13 @@ def run_rank(kind: str, layouts: list[str]) -> None:
     hvd.init()
     with ExitStack() as stack:
         clock = NoUpdate.clock = Clock(stack)
+        measurements: dict[str, Callable[[Clock, list[int]], Iterator[tuple[str, float]]]] = {
+            "mean": partial(time_means, layouts=layouts),
+            "decentralized": time_decentralized,
+            "lattice": time_lattices,
+        }
         for model, lengths in model_lengths().items():
-            figures = time_means(clock, lengths, layouts) if kind == "mean" else time_decentralized(clock, lengths)
-            for row, milliseconds in figures:
+            for row, milliseconds in measurements[kind](clock, lengths):
                 if hvd.rank() == 0:
                     print(json.dumps([row, model, milliseconds]), flush=True)
 

@@ -22,6 +22,7 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.graphs import MatrixTopology, StaticSchedule, complete, ring_lattice, schedule
 from hvd_gossip.graphs.analysis.cost import gossip_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
+from hvd_gossip.graphs.analysis.placement import place
 from hvd_gossip.graphs.topologies.cayley import Cayley, Circulant
 from hvd_gossip.graphs.topologies.lattices import Lattice, blocks_of
 from hvd_gossip.graphs.weights import reweight
@@ -226,6 +227,12 @@ def test_the_limit_of_peers_stops_only_graphs_that_keep_finding_new_ones():
     constant = graphs.FunctionSchedule("constant", 1008, lambda round, epoch: wide)
     assert choice.rounds_with_few_peers(constant, 0) == choice.SCANNED_ROUNDS
     assert 32 <= choice.rounds_with_few_peers(schedule("random_ring", 1008), 0) < 40
+
+
+@pytest.mark.parametrize("spec", ["ring_lattice:k=4", "ada:k0=8,over=5"])
+def test_placement_puts_consecutive_replicas_on_each_node(spec):
+    assert place(schedule(spec, 9), [5, 3, 4] * 3).tolist() == [0, 3, 6, 1, 4, 7, 2, 5, 8]
+    assert place(schedule(spec, 9), [5, 5, 5, 3, 3, 3, 4, 4, 4]).tolist() == list(range(9))
 
 
 def test_lattices_are_recognized_by_their_weights():

@@ -36,7 +36,7 @@ def place(graph: Topology | Schedule, nodes: Sequence[int] | np.ndarray) -> np.n
 
     Returns:
         The rank of each replica, an int64 array of shape [n]; replica 0 stays at rank 0. It is `0, 1, 2, …` unless
-        another order sends fewer messages between nodes.
+        another order sends fewer messages between nodes. A dense lattice has consecutive replicas on each node.
 
     Example:
         >>> from hvd_gossip.graphs import ring
@@ -48,6 +48,11 @@ def place(graph: Topology | Schedule, nodes: Sequence[int] | np.ndarray) -> np.n
     if getattr(schedule, "random", False) or len(set(nodes)) in (1, len(nodes)):
         return np.arange(schedule.n)
     topologies = distinct_topologies(schedule)
+    first = topologies[0][0]
+    # Its blocks need that order. A complete graph has no preference, but it may thin out, as Ada's does.
+    if first.lattice and (first.degree < first.n - 1 or schedule.period is None):
+        firsts = np.unique(nodes, return_index=True)[1]
+        return np.argsort(firsts[nodes], kind="stable")
     traffic = _traffic(topologies)
     shapes = {topology.shape for topology, _ in topologies if isinstance(topology, Cayley)} | {(schedule.n,)}
     candidates = [nodes, *(block for shape in sorted(shapes) for block in _blocks(shape, nodes))]

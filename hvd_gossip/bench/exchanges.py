@@ -21,8 +21,9 @@ from hvd_gossip.comm.transport.allreduce import mean_
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, EAGER_BYTES, chunk_bytes
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
-from hvd_gossip.graphs import Row, ring, schedule
+from hvd_gossip.graphs import Row, Topology, ring, schedule
 from hvd_gossip.graphs.families.group_cycle import CYCLE_LENGTHS, GroupCycle
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
@@ -60,6 +61,9 @@ def exchanges(
         yield horovod(world, shapes)
     for graph, path, compression in itertools.product(graphs, paths, compressions):
         yield gossip(world, shapes, graph, path, compression)
+    for graph in graphs if "messages" in paths else ():
+        if not is_auto(graph) and (topology := schedule(graph, world.size)(0, 0)).lattice:
+            yield whole_vectors(world, shapes, graph, topology)
 
 
 def memory_copy(shapes: Sequence[torch.Size]) -> Candidate:
@@ -140,17 +144,32 @@ def gossip(world: World, shapes: Sequence[torch.Size], graph: str, path: str, co
     choice.follow(parameters.buffers)
     mixer = NeighborMixer(world, schedule(spec, world.size), dtype, shared_memory=path == "shared", choice=choice)
     mixer.bind(parameters)
-    rounds = itertools.count()
+    rounds = 0
 
     def run() -> None:
-        mixer.set_round(next(rounds), 0)
+        nonlocal rounds
+        mixer.set_round(rounds, 0)
         mixer.mix(parameters.buffers)
+        rounds += 1
 
     def sent() -> tuple[int, int, int]:
-        return mixer.traffic.bytes, mixer.traffic.messages, mixer.traffic.neighbors
+        # A lattice waits for the latency in each of its three phases, and not for each neighbor.
+        latencies = 3 * rounds if mixer.schedule(0, 0).lattice else mixer.traffic.neighbors
+        return mixer.traffic.bytes, mixer.traffic.messages, latencies
 
     suffix = "" if compression == "none" else f", {compression}"
     return Candidate(f"gossip {graph}, {path}{suffix}", run, sent, mixer.free)
+
+
+def whole_vectors(world: World, shapes: Sequence[torch.Size], graph: str, topology: Topology) -> Candidate:
+    """Return the average on a dense lattice without slices, in which each neighbor receives the whole vector."""
+    buffer = ones(shapes)
+    row = topology.row(world.rank)
+    graphs = DistGraphs(world)
+    average = NeighborAverage(chunk_bytes(world), latency=world.latency)
+    return Candidate(
+        f"{graph}, whole vectors", lambda: average.average(graphs[topology], row, buffer), free=graphs.free
+    )
 
 
 def ones(shapes: Sequence[torch.Size]) -> Tensor:

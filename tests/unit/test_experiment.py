@@ -331,9 +331,9 @@ def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_square
 
 
 def test_equal_bytes_follow_a_graph_that_thins_out(tmp_path):
-    """Ada sends k = 6, 4, 4, 2, 2, 2, … vectors: in 6 epochs as many as a ring in 10."""
-    epochs = epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada:k0=6,gamma=1"}}, 12, 10)
-    assert epochs == {"ring": 10, "Ada": 6}
+    """Blocks of six send 2.67, 2.33 and 2.33 models, and then the ring 2: in 9 epochs as many as a ring in 9.7."""
+    epochs = epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada:k0=6,gamma=1"}}, 48, 10)
+    assert epochs == {"ring": 10, "Ada": 9}
 
 
 def test_equal_steps_are_more_epochs_of_more_replicas(tmp_path):

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from hvd_gossip.graphs.edges import from_networkx
+from hvd_gossip.graphs.families.ada import AdaFeedback
 from hvd_gossip.graphs.families.node_peers import spec_of_nodes
 from hvd_gossip.graphs.registry import schedule
 from hvd_gossip.graphs.schedules import Schedule
@@ -45,6 +46,9 @@ def resized(
         3
     """
     n = len(survivors)
+    if isinstance(graph, AdaFeedback):
+        # A schedule that is built anew would miss the decisions, both the earlier ones and those to come.
+        return graph.resized(n)
     for candidate, is_lazy in ((c, is_lazy) for c in candidates(graph, survivors) for is_lazy in (False, True)):
         try:
             result = schedule(candidate, n, seed)

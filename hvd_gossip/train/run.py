@@ -13,6 +13,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs.analysis import placement
 from hvd_gossip.graphs.registry import AUTO, DENSE
+from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.tasks import LOADED_ONCE, Task
 from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.train import config as configuration, setup
@@ -138,5 +139,8 @@ def simulate(config: TrainConfig) -> Path:
     configuration.check_simulated(parts.config)
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend
     while (path := Trainer(parts, backend(parts)).run()) is None:
-        pass
+        # Checkpoints identify a schedule as it is before it has loaded any decisions.
+        if needs_feedback(parts.schedule):
+            _, schedule = setup.build_method(parts.config, n)
+            parts = parts._replace(schedule=schedule)
     return path

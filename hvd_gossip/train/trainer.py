@@ -454,6 +454,11 @@ class Trainer:
             self._recorder.say(f"{epoch} of {self.epochs} epochs are already done{within}")
         elif self.config.keep_epochs and self.config.init_from:
             run = Path(self.config.init_from).expanduser()
+            # The learning rate may depend on the number of neighbors, so the decisions come first.
+            if needs_feedback(state.schedule):
+                decisions = from_first(self.group, lambda: initial_model.stored_decisions(run, self.config.graph))
+                if decisions is not None:
+                    state.schedule.load_state_dict(decisions)
             state.begin_epoch(*from_first(self.group, lambda: self._find_position(run)))
             if self.group.rank == 0:
                 warn_of_other_origin(run, self.task)

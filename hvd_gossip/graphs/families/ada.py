@@ -9,6 +9,7 @@ k, and that k counts the neighbors on both sides, are our reading.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache
@@ -205,8 +206,21 @@ class AdaFeedback:
         return [list(decision) for decision in self.decisions]
 
     def load_state_dict(self, state: Sequence[Sequence[object]]) -> None:
-        """Restore the decisions that `state_dict` returned."""
-        self.decisions = [Decision(*decision) for decision in state]  # type: ignore[arg-type]
+        """Restore the decisions that `state_dict` returned. A k beyond this schedule's bounds is clamped to them."""
+        decisions = [Decision(*decision) for decision in state]  # type: ignore[arg-type]
+        # The list is shared with the results of `resized`.
+        self.decisions[:] = [old._replace(k=min(max(old.k, self._k_min), self._k_max)) for old in decisions]
+
+    def resized(self, n: int) -> AdaFeedback:
+        """Return the schedule of the n replicas that are left after a failure. Both schedules share their decisions.
+
+        :meta private:
+        """
+        smaller = copy.copy(self)
+        smaller.n = n
+        smaller.degree = min(self._k_max, n - 1)
+        smaller._lattice = _lattices(n)
+        return smaller
 
 
 @register

@@ -24,9 +24,10 @@ from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
-from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_manifest
+from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_files, read_manifest
+from hvd_gossip.utils import spec_string
 
-__all__ = ["InitialState", "first_model", "install_optimizer_state", "load", "newest"]
+__all__ = ["InitialState", "first_model", "install_optimizer_state", "load", "newest", "stored_decisions"]
 
 
 class InitialState(NamedTuple):
@@ -62,6 +63,14 @@ def newest(run: Path) -> tuple[Position, Path]:
     raise ValueError(
         f"--init_from {run} has no complete checkpoint yet. Resume it with its original command, or choose another run."
     )
+
+
+def stored_decisions(run: Path, graph: str) -> Any:
+    """Return the state of a run's schedule in its newest checkpoint, or None if it had another kind of graph."""
+    _, place = newest(run)
+    stored_kind, _ = spec_string.parse(read_manifest(place)["config"]["graph"])
+    kind, _ = spec_string.parse(graph)
+    return next(read_files(place))["schedule"] if stored_kind == kind else None
 
 
 def check_epochs_left(config: TrainConfig, done: int) -> None:

@@ -1,0 +1,18 @@
+"""Jobs with Ada's graphs that lose a rank, or go on with another number of ranks."""
+
+from __future__ import annotations
+
+from harness import SMALL, records
+
+DOUBLING = ["--graph", "ada_feedback:target=1e-12", *SMALL]
+
+
+def neighbors(run):
+    return [record["neighbors_per_step"] for record in records(run)]
+
+
+def test_ranks_continue_with_the_k_of_a_simulation(cli, train, tmp_path):
+    cli(0, "simulate", "-n", 8, *DOUBLING, "--epochs", 2, "--run", tmp_path / "first").check()
+    continued = ["--init_from", tmp_path / "first", "--keep_epochs", "true"]
+    train(4, *DOUBLING, *continued, "--epochs", 3, "--run", tmp_path / "second").check()
+    assert neighbors(tmp_path / "second") == [2, 4, 3]

@@ -17,7 +17,14 @@ from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 
-__all__ = ["epochs_of_equal_bytes", "epochs_of_equal_steps", "epochs_of_equal_time", "load_task", "resolved"]
+__all__ = [
+    "epochs_of_equal_bytes",
+    "epochs_of_equal_steps",
+    "epochs_of_equal_time",
+    "load_task",
+    "resolved",
+    "sparse_ada",
+]
 
 MAX_EPOCH_FACTOR = 100
 """An implementation that costs very little trains for at most this many times the epochs of the reference."""
@@ -38,6 +45,13 @@ def resolved(config: TrainConfig, n: int) -> tuple[TrainConfig, Task]:
     """
     task = setup.select_samples(load_task(config), config)
     return configuration.resolve(setup.keep_algorithm(config, n), task, n), task
+
+
+def sparse_ada(config: TrainConfig, n: int) -> str:
+    """Return the spec string that `ada` without options stood for in such a run up to release 0.5.0."""
+    filled, task = resolved(config, n)
+    steps = setup.count_steps(filled, task, n)
+    return adaptive_graph.fit_to_length(filled, setup.method_of(config), steps, adaptive_graph.SPARSE)
 
 
 def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, reference_n: int) -> int:
@@ -98,12 +112,13 @@ class Spending:
         self._steps = -(-sum(lengths) // len(lengths)) if self._method.asynchronous else max(lengths)
         options = configuration.folder_options(vars(config.data))
         self._parameters = count_parameters(config.task, config.data.folder, self._config.model, **options)
+        self._ada_rule = adaptive_graph.choose_rule(self._config, n)
         self.epochs = self._config.epochs or 1
 
     def within(self, epochs: int) -> float:
         """Return what a run of so many epochs costs."""
         config = dataclasses.replace(self._config, epochs=epochs)
-        config.graph = adaptive_graph.fit_to_length(config, self._method, epochs * self._steps)
+        config.graph = adaptive_graph.fit_to_length(config, self._method, epochs * self._steps, self._ada_rule)
         costs = step_costs(config, self._parameters, self._steps)
         if self._quantity == "bytes":
             return self._parameters * self._steps * sum(cost.bytes for cost in costs)

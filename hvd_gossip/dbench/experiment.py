@@ -23,7 +23,7 @@ from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
 from hvd_gossip.mixing.dtypes import compression_dtype
-from hvd_gossip.train.adaptive_graph import ADA, is_stored_as_given
+from hvd_gossip.train.adaptive_graph import ADA, SPARSE, UNFITTED, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values, to_dataclass
@@ -35,11 +35,11 @@ __all__ = [
     "Grid",
     "RunSpec",
     "command",
+    "completed",
     "run_spec",
     "run_specs",
     "runs_of",
     "to_arguments",
-    "with_equal_budget",
 ]
 
 RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress")
@@ -192,7 +192,7 @@ def run_specs(experiment: Experiment, best: Mapping[tuple[str, int], float] | No
             if chosen is None or experiment.tune_only:
                 continue
         specs += [run_spec(experiment, name, n, seed, chosen) for seed in seeds]
-    return with_equal_budget(experiment, specs)
+    return completed(experiment, specs)
 
 
 def run_spec(
@@ -218,7 +218,7 @@ def run_spec(
             + (f" and set {instead} at the top level of the file" if instead else "")
             + (" or in the implementation" if instead in GRID else "")
         )
-    if options.get("graph") == ADA and any(map(has_old_ada, runs_of(parent, name))) and not is_stored_as_given(folder):
+    if options.get("graph") == ADA and run_with_rule(parent, name, UNFITTED) and stored_rule(folder) != UNFITTED:
         # With any option, Ada thins out as it did in the runs that an earlier release has left here.
         options["graph"] = f"{ADA}:k_min=2"
     if uses_default(options) and began_with_dpsgd(parent):
@@ -252,9 +252,14 @@ def has_old_default(folder: Path) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def has_old_ada(folder: Path) -> bool:
-    """Do `is_stored_as_given` once for a run that has begun, since each of the others asks."""
-    return is_stored_as_given(folder)
+def ada_rule_of(folder: Path) -> AdaRule | None:
+    """Do `stored_rule` once for a run that has begun, since each of the others asks."""
+    return stored_rule(folder)
+
+
+def run_with_rule(parent: Path, name: str, rule: AdaRule) -> Path | None:
+    """Return the folder of a run of an implementation that has begun with this rule for Ada, if there is one."""
+    return next((folder for folder in runs_of(parent, name) if ada_rule_of(folder) == rule), None)
 
 
 def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:
@@ -262,6 +267,20 @@ def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:
     pattern = re.compile(rf"{re.escape(name)}-n{n or '[0-9]+'}-s[0-9]+(-l?r[-+.e0-9]+)?(-tuning)?")
     folders = (path.parent for path in sorted(parent.glob(f"{name}-n*/{run_folder.CONFIG}")))
     return [folder for folder in folders if pattern.fullmatch(folder.name)]
+
+
+def completed(experiment: Experiment, specs: list[RunSpec]) -> list[RunSpec]:
+    """Return runs with their numbers of epochs, and with the graphs that depend on these numbers."""
+    return [with_stored_ada(spec) for spec in with_equal_budget(experiment, specs)]
+
+
+def with_stored_ada(spec: RunSpec) -> RunSpec:
+    """Return a run whose Ada starts as sparse as in the other runs of its implementation, which it is compared with."""
+    is_new_ada = spec.options.get("graph") == ADA and stored_rule(spec.folder) is None
+    if not is_new_ada or not run_with_rule(spec.folder.parent, spec.implementation, SPARSE):
+        return spec
+    graph = budgets.sparse_ada(spec.config(), spec.n)
+    return dataclasses.replace(spec, options={**spec.options, "graph": graph})
 
 
 def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunSpec]:
@@ -302,7 +321,7 @@ def budget_epochs(experiment: Experiment, name: str, n: int, seed: int) -> int:
     """Return the number of epochs in which an implementation uses up what the first one does."""
     (budget,), first = experiment.budgets, next(iter(experiment.implementations))
     reference_n = experiment.scales[0] if experiment.equal_steps else n
-    config, reference = (run_spec(experiment, *run, seed, None).config() for run in ((name, n), (first, reference_n)))
+    config, reference = (budget_config(experiment, *run, seed) for run in ((name, n), (first, reference_n)))
     if reference.epochs is None:
         raise ValueError(f"{budget} requires the number of epochs of {first}. Set `epochs` in the options.")
     if experiment.equal_steps:
@@ -312,6 +331,14 @@ def budget_epochs(experiment: Experiment, name: str, n: int, seed: int) -> int:
         return count(config, n, reference)
     except ValueError as error:
         raise ValueError(f"{budget} cannot be used: {error}") from error
+
+
+def budget_config(experiment: Experiment, name: str, n: int, seed: int) -> TrainConfig:
+    """Return the configuration whose costs are those of a run, whatever its number of epochs turns out to be."""
+    spec = run_spec(experiment, name, n, seed, None)
+    # The run folder decides how dense Ada starts.
+    folder = run_with_rule(spec.folder.parent, name, SPARSE) if spec.options.get("graph") == ADA else None
+    return dataclasses.replace(spec.config(), run=str(folder or spec.folder))
 
 
 def command(experiment: Experiment, spec: RunSpec) -> list[str]:

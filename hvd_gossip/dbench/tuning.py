@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
-from hvd_gossip.dbench.experiment import Experiment, RunSpec, run_spec, run_specs, with_equal_budget
+from hvd_gossip.dbench.experiment import Experiment, RunSpec, completed, run_spec, run_specs
 from hvd_gossip.dbench.runs import is_finished, validation_score
 from hvd_gossip.train.records import log, run_folder
 
@@ -97,7 +97,7 @@ def search(experiment: Experiment, name: str, n: int) -> Search:
         return [further]
 
     rates, best = local_search(grid.learning_rates, loss, beyond_the_grid)
-    specs = with_equal_budget(experiment, [spec_of(rate) for rate in rates])
+    specs = completed(experiment, [spec_of(rate) for rate in rates])
     return Search(specs, {} if best is None else scores)
 
 

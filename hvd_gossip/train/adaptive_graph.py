@@ -2,34 +2,73 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from pathlib import Path
+from typing import NamedTuple
 
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.fitted_ada import ADA, dense_start, fitted_ada, length_of
+from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 
-__all__ = ["ADA", "fit_to_length", "is_stored_as_given", "warn_if_constant"]
+__all__ = ["ADA", "SPARSE", "UNFITTED", "AdaRule", "choose_rule", "fit_to_length", "stored_rule", "warn_if_constant"]
 
-ADA = "ada"
-
-
-def fit_to_length(config: TrainConfig, method: Algorithm, steps: int) -> str:
-    """Return the graph of a run of so many steps, whose recipe is filled in; only a bare `ada` changes."""
-    assert config.epochs is not None
-    earlier = (config.run, config.init_from if config.keep_epochs else None)
-    if config.graph != ADA or any(folder and is_stored_as_given(Path(folder).expanduser()) for folder in earlier):
-        return config.graph
-    if config.epochs > 1:
-        return f"{ADA}:over={config.epochs}"
-    return f"{ADA}:by=round,over={max(2, method.round_of(steps - 1) + 1)}"
+FITTED = re.compile(r"ada:(?:k0=(\d+),)?(?:by=round,)?over=\d+")
+"""The spec strings that `fit_to_length` returns."""
 
 
-def is_stored_as_given(folder: Path) -> bool:
-    """Return whether a folder holds a run of a release in which `ada` thinned out over 100 epochs."""
+class AdaRule(NamedTuple):
+    """How a run reads `ada` without options. A stored run keeps the rule of the release that began it.
+
+    Attributes:
+        is_fitted: whether the graph thins out over the length of the run.
+        k0: the first number of neighbors, or None for the default of `ada`.
+    """
+
+    is_fitted: bool
+    k0: int | None = None
+
+
+UNFITTED = AdaRule(is_fitted=False)
+"""The rule of the first releases, in which the graph thins out over 100 epochs."""
+SPARSE = AdaRule(is_fitted=True)
+"""The rule of later releases up to 0.5.0."""
+
+
+def stored_rule(folder: Path) -> AdaRule | None:
+    """Return the rule that gives the graph of the run in a folder, or None if there is no such run or rule."""
     path = folder / run_folder.CONFIG
-    return path.exists() and run_folder.read_config(path).get("graph") == ADA
+    graph = run_folder.read_config(path).get("graph") if path.exists() else None
+    if graph == ADA:
+        return UNFITTED
+    match = FITTED.fullmatch(str(graph))
+    if not match:
+        return None
+    return SPARSE if match[1] is None else AdaRule(is_fitted=True, k0=int(match[1]))
+
+
+def choose_rule(config: TrainConfig, n: int) -> AdaRule:
+    """Return the rule of a run on n replicas: that of its folder, of the run that it continues, or of a new run."""
+    if config.graph != ADA:
+        return UNFITTED
+    if own := stored_rule(configuration.run_path(config, n)):
+        return own
+    if config.keep_epochs and config.init_from:
+        continued = stored_rule(Path(config.init_from).expanduser())
+        # A dense start is chosen again, since the number of replicas may have changed.
+        if continued and continued.k0 is None:
+            return continued
+    return AdaRule(is_fitted=True, k0=dense_start(configuration.graph_size(config, n)))
+
+
+def fit_to_length(config: TrainConfig, method: Algorithm, steps: int, rule: AdaRule) -> str:
+    """Return the graph of a run of this many steps, whose recipe is filled in; only a bare `ada` changes."""
+    length = length_of(config.epochs, method.round_of(steps - 1) + 1)
+    assert length is not None
+    return fitted_ada(rule.k0, length) if rule.is_fitted else config.graph
 
 
 def warn_if_constant(config: TrainConfig, method: Algorithm, graph: Schedule, steps: int) -> None:

@@ -123,7 +123,8 @@ class TrainConfig:
     graph: str = "auto"
     """The communication graph (topology), as NAME:option=value,…; see hvd-gossip graph --help. Random graphs use the
     seed. With auto, gossip chooses its own groups; other algorithms use exponential on a single node, and on
-    several nodes a graph that sends one model per node and step. A resumed run keeps its graph."""
+    several nodes a graph that sends one model per node and step. ada without options goes from min(n - 1, 112)
+    neighbors to 2 within the run. A resumed run keeps its graph."""
     algorithm: str = "auto"
     """The training algorithm, as NAME:option=value,…. gossip selects adaptive_groups, which tracks allreduce, or dpsgd
     if graph, group_size or fit_to_link is set. auto is gossip, or allreduce with compression int4. A resumed run keeps

@@ -16,7 +16,7 @@ from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.tasks import LOADED_ONCE, Task
 from hvd_gossip.tasks.folder import find_folder
-from hvd_gossip.train import config as configuration, setup
+from hvd_gossip.train import adaptive_graph, config as configuration, setup
 from hvd_gossip.train.backends import device
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
@@ -66,8 +66,9 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     if config.graph == AUTO:
         config = choose_graph(config, ranks, size)
     config = from_first(ranks, partial(setup.keep_recipe, config, size))
+    ada_rule = from_first(ranks, partial(adaptive_graph.choose_rule, config, size))
     task = share_task(config, ranks, size) if config.task in LOADED_ONCE else None
-    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size, task)))
+    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size, task, ada_rule)))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend: type[MPIBackend] = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend

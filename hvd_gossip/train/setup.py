@@ -29,13 +29,14 @@ from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.train import adaptive_graph, config as configuration, recipe
+from hvd_gossip.train.adaptive_graph import AdaRule
 from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
 from hvd_gossip.utils.seeding import Seeds
 
-__all__ = ["Setup", "build", "check", "select_samples"]
+__all__ = ["Setup", "build", "check", "count_steps", "select_samples"]
 
 
 class Setup(NamedTuple):
@@ -73,8 +74,8 @@ class Setup(NamedTuple):
         return (graph.degree + 1) * self.config.n // graph.n
 
 
-def build(config: TrainConfig, n: int, task: Task | None = None) -> Setup:
-    """Build the parts of a run on n replicas, and load its task unless it is given.
+def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRule | None = None) -> Setup:
+    """Build the parts of a run on n replicas. Its task is loaded and its rule for Ada chosen, unless they are given.
 
     Raises:
         ValueError: values that are impossible or contradict each other, or data that is missing.
@@ -92,15 +93,22 @@ def build(config: TrainConfig, n: int, task: Task | None = None) -> Setup:
     resolved = configuration.resolve(keep_recipe(config, n), task, n)
     task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
     recipe.warn_of_limits(config, resolved, task)
-    assert resolved.epochs and resolved.data.batch_size
-    steps = resolved.epochs * math.ceil(math.ceil(len(task.train) / n) / resolved.data.batch_size)
-    resolved = dataclasses.replace(resolved, graph=adaptive_graph.fit_to_length(resolved, method_of(config), steps))
+    steps = count_steps(resolved, task, n)
+    ada_rule = ada_rule or adaptive_graph.choose_rule(resolved, n)
+    spec = adaptive_graph.fit_to_length(resolved, method_of(config), steps, ada_rule)
+    resolved = dataclasses.replace(resolved, graph=spec)
     method, graph = build_method(resolved, n)
     adaptive_graph.warn_if_constant(resolved, method, graph, steps)
     if resolved.optimizer.name == "muon":
         models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}
         task = dataclasses.replace(task, models=models)
     return Setup(resolved, task, method, graph, run_folder.predates_task_files(first_part(resolved, n)))
+
+
+def count_steps(config: TrainConfig, task: Task, n: int) -> int:
+    """Return the number of steps of a run on equal shards, whose recipe is filled in."""
+    assert config.epochs and config.data.batch_size
+    return config.epochs * math.ceil(math.ceil(len(task.train) / n) / config.data.batch_size)
 
 
 def build_for_muon(constructor: Callable[[], nn.Module]) -> nn.Module:

@@ -165,11 +165,11 @@ def trained_graph(tmp_path, n=24, **options):
     return setup.build(TrainConfig(**{"graph": "ada", "run": str(tmp_path)} | options), n)
 
 
-@pytest.mark.parametrize(("epochs", "spec"), [(7, "ada:over=7"), (1, "ada:by=round,over=2")])
+@pytest.mark.parametrize(("epochs", "spec"), [(7, "ada:k0=23,over=7"), (1, "ada:k0=23,by=round,over=2")])
 def test_a_run_gives_its_own_length(tmp_path, epochs, spec):
     parts = trained_graph(tmp_path, epochs=epochs)
     assert parts.config.graph == spec
-    assert (parts.schedule(0, 0).degree, parts.schedule(2 * epochs - 1, epochs - 1).degree) == (10, 2)
+    assert (parts.schedule(0, 0).degree, parts.schedule(2 * epochs - 1, epochs - 1).degree) == (23, 2)
 
 
 def test_given_options_and_stored_runs_keep_their_meaning_and_are_told_of_it(tmp_path):

@@ -19,6 +19,7 @@ from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score
 from hvd_gossip.dbench.statistics import Interval, mean
 from hvd_gossip.dbench.tuning import best_rate, edge_note
+from hvd_gossip.graphs.fitted_ada import dense_start
 from hvd_gossip.train import config as configuration
 
 __all__ = ["VARYING_OPTIONS", "Group", "ReportData", "gather", "is_tuning", "learning_rate", "load", "weighted_sum"]
@@ -293,14 +294,21 @@ def implementation_names(runs: list[Run]) -> list[str]:
 
     differing = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label and differs(key)]
     suffixes = [", ".join(f"{key}={values.get(key)}" for key in differing) for values in options]
+    methods = [label_at_any_scale(run) if len(set(scales)) > 1 else run.label for run in runs]
     labels = [
-        name or (f"{run.label} ({suffix})" if suffix else run.label)
-        for run, name, suffix in zip(runs, names, suffixes, strict=True)
+        name or (f"{method} ({suffix})" if suffix else method)
+        for method, name, suffix in zip(methods, names, suffixes, strict=True)
     ]
     # Runs from before and after an edit of the task file are not seeds of one implementation.
     if len({run.code for run in runs} - {None}) > 1:
         return [f"{label} (code {run.code or 'unknown'})" for run, label in zip(runs, labels, strict=True)]
     return labels
+
+
+def label_at_any_scale(run: Run) -> str:
+    """Return the label of a run without Ada's dense start, whose value follows from the number of replicas."""
+    size = run.config["n"] // int(run.config.get("group_size") or 1)
+    return run.label.replace(f"ada:k0={dense_start(size)},", "ada:k0=dense,")
 
 
 def is_tuning(run: Run) -> bool:

@@ -121,8 +121,12 @@ class GossipOptimizer(torch.optim.Optimizer):
         self.gossip.backward_passes.reset()
 
     def set_epoch(self, epoch: int) -> None:
-        """Set the epoch of the graph schedule, like `DistributedSampler.set_epoch`."""
+        """Set the epoch of a graph such as "ada". Call it on all ranks before the first step of each epoch.
+
+        `GossipStrategy` and `GossipTrainer` set the epoch for you, until you call this method yourself.
+        """
         self.gossip.epoch = int(epoch)
+        self.gossip.graph_progress.has_own_epochs = True
 
     def set_graph(self, graph: str | Topology | Schedule) -> None:
         """Switch to another graph, starting with the next step. All ranks must call this method.

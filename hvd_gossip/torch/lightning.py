@@ -27,7 +27,9 @@ except ImportError as error:
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.averaging import temporary_mean
 from hvd_gossip.torch.engine.registry import cancel_exchanges, kept_weights_of, parameters_restored
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.torch.sharded.whole_states import gather_checkpoint, mesh_of, shard_model_state, shard_optimizer_state
 from hvd_gossip.utils import spec_string
@@ -89,7 +91,14 @@ class GossipCallback(Callback):
         self._has_to_join = False
         self._metrics = MetricSync()
 
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        plan = plan_of(trainer)
+        for runner in runners_of(trainer):
+            begin_run(runner, plan)
+
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        for runner in runners_of(trainer):
+            begin_epoch(runner, trainer.current_epoch)
         self._has_to_join = True
         lengths = set(hvd.allgather_object(trainer.num_training_batches))
         self._metrics.may_be_uneven = len(lengths) > 1 or math.inf in lengths
@@ -138,6 +147,38 @@ class GossipCallback(Callback):
         merge_moving_averages(trainer)
 
 
+def runners_of(trainer: Trainer) -> list[OptimizerRunner]:
+    """Return the runners of the trainer's distributed optimizers."""
+    return [optimizer.gossip for optimizer in trainer.optimizers if isinstance(optimizer, GossipOptimizer)]
+
+
+def plan_of(trainer: Trainer) -> RunPlan:
+    """Return the length of a run, on all ranks together. Unknown and missing limits count as infinite."""
+    # Ranks with fewer batches take the steps of the others.
+    batches = max(hvd.allgather_object(trainer.num_training_batches))
+    epoch_steps = round_up(max(1, batches) / trainer.accumulate_grad_batches)
+    # Lightning adds up the steps of all optimizers.
+    optimizers = max(1, len(trainer.optimizers))
+    max_steps = math.inf if trainer.max_steps < 0 else round_up(trainer.max_steps / optimizers)
+    epochs = math.inf if trainer.max_epochs is None or trainer.max_epochs < 0 else max(1, trainer.max_epochs)
+    steps = epochs * epoch_steps
+    has_step_limit = max_steps < steps
+    if has_step_limit:
+        steps = max_steps
+        if math.isfinite(epoch_steps):
+            epochs = round_up(steps / epoch_steps)
+    steps_done = max(hvd.allgather_object(trainer.global_step)) // optimizers
+    return RunPlan(known(epochs), known(steps), has_step_limit, trainer.current_epoch, steps_done)
+
+
+def round_up(count: float) -> float:
+    return math.ceil(count) if math.isfinite(count) else count
+
+
+def known(count: float) -> int | None:
+    return int(count) if math.isfinite(count) else None
+
+
 def catch_up(optimizer: GossipOptimizer) -> None:
     """Give all ranks the model of the one with the most steps: with Horovod, a rank that has joined takes none."""
     counts = hvd.allgather_object(optimizer.gossip.step_count)
@@ -159,7 +200,8 @@ class GossipStrategy(ParallelStrategy):
     """A Lightning strategy that trains with `hvd.DistributedOptimizer`.
 
     All ranks start from the model of rank 0. Validation, testing, prediction and checkpoints use the averaged model,
-    and all ranks hold the averaged model after `fit`.
+    and all ranks hold the averaged model after `fit`. The strategy sets the optimizers' epoch, and fits `graph="ada"`
+    to the length of the run.
 
     Args:
         options: Keyword arguments for `hvd.DistributedOptimizer`, such as `graph` and `algorithm`. They apply to every

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -20,6 +21,7 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.balance.loader import LOADER_OPTIONS, BalancedLoader
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.torch.accelerate import runner_of
+from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run
 from hvd_gossip.utils.timer import Blocked
 
 __all__ = ["BalancedTrainer", "GossipTrainer"]
@@ -32,6 +34,22 @@ class MergeAtEnd(TrainerCallback):
         hvd.merge(model)
 
 
+class FollowRun(TrainerCallback):
+    """Tells the optimizer the length of the run and the epoch. `state.epoch` lags if the data has no length."""
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, *, optimizer: Any, **options: Any) -> None:
+        self._next_epoch = int(state.epoch or 0)
+        epochs = None if state.num_train_epochs == sys.maxsize else state.num_train_epochs
+        has_step_limit = args.max_steps > 0 or args.num_train_epochs != epochs
+        if runner := runner_of(optimizer):
+            begin_run(runner, RunPlan(epochs, state.max_steps, has_step_limit, self._next_epoch, state.global_step))
+
+    def on_epoch_begin(self, *arguments: Any, optimizer: Any, **options: Any) -> None:
+        if runner := runner_of(optimizer):
+            begin_epoch(runner, self._next_epoch)
+        self._next_epoch += 1
+
+
 class LogAtEnd(TrainerCallback):
     """The Trainer averages losses over the ranks only when it logs them, and one rank's weighted loss says little."""
 
@@ -42,7 +60,8 @@ class LogAtEnd(TrainerCallback):
 class GossipTrainer(Trainer):
     """A `transformers.Trainer` that gossips. Call `hvd.init_process_group()` before you create its arguments.
 
-    Evaluations and checkpoints use the averaged model, and all ranks hold that model after `train`.
+    Evaluations and checkpoints use the averaged model, and all ranks hold that model after `train`. The trainer sets
+    the optimizer's epoch, and fits `gossip={"graph": "ada"}` to the length of the run.
 
     Args:
         arguments: Passed to `Trainer`.
@@ -68,8 +87,8 @@ class GossipTrainer(Trainer):
         self._gossip.update(gossip or {})
         # Counting the tokens of all ranks would make every step wait for the slowest one.
         self.args.average_tokens_across_devices = False
-        # Other callbacks may save the final model.
-        self.callback_handler.callbacks.insert(0, MergeAtEnd())
+        # Other callbacks may save the final model, or set the graph or the epoch themselves.
+        self.callback_handler.callbacks[:0] = [MergeAtEnd(), FollowRun()]
 
     def create_optimizer(self, *arguments: Any, **options: Any) -> Any:
         optimizer = super().create_optimizer(*arguments, **options)

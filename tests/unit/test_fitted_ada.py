@@ -59,7 +59,7 @@ def test_a_run_that_continues_another_keeps_its_rule(tmp_path, stored, keeps_epo
 
 
 def test_another_number_of_replicas_needs_elastic_and_then_gets_its_own_start(tmp_path, capsys):
-    command = f"simulate --graph ada --epochs 3 --fit_recipe false --run {tmp_path / 'run'} -n".split()
+    command = f"simulate --graph ada --epochs 3 --lr.base 0.005 --fit_recipe false --run {tmp_path / 'run'} -n".split()
     main([*command, "8"])
     assert [record["neighbors_per_step"] for record in log.read(tmp_path / "run/metrics.jsonl")] == [7, 4, 2]
     with pytest.raises(SystemExit):

@@ -22,11 +22,23 @@ from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
-__all__ = ["AdaFeedback", "ada", "ada_feedback"]
+__all__ = ["AdaFeedback", "AdaSchedule", "ada", "ada_feedback"]
 
 CLOCKS = ("epoch", "round")
 QUANTITIES = ("consensus_distance", *MEASURES)
 """What can be measured: the consensus distance, or the mean over all tensors of a dispersion of their norms."""
+
+
+class AdaSchedule(FunctionSchedule):
+    """The schedule that `ada` returns.
+
+    Attributes:
+        by: whether its graph follows the "epoch" or the "round".
+        is_constant: whether it has a single graph, however long the run is.
+    """
+
+    by: str
+    is_constant: bool
 
 
 @register
@@ -42,7 +54,7 @@ def ada(
     r"""Return the Ada schedule: a ring lattice whose number of neighbors k decreases with the epoch or round.
 
     `k(e) = max(k0 - int(gamma e), k_min)`. Odd values are rounded down to even ones, and n - 1 or more means the
-    complete graph.
+    complete graph. In your own training loop, call `optimizer.set_epoch(epoch)` before each epoch.
 
     Args:
         n: the number of replicas, at least 1.
@@ -106,7 +118,10 @@ def ada(
         time = epoch if by == "epoch" else round
         return lattice(ada_neighbors(n, start, rate, k_min, max(0, over - 1 - time) if reverse and over else time))
 
-    return FunctionSchedule(name, n, graph, degree=ada_neighbors(n, start, rate, k_min, 0))
+    schedule = AdaSchedule(name, n, graph, degree=round_to_lattice(n, start))
+    schedule.by = by
+    schedule.is_constant = rate == 0 or schedule.degree == round_to_lattice(n, k_min)
+    return schedule
 
 
 def ada_neighbors(n: int, k0: int, gamma: float, k_min: int, time: int) -> int:
@@ -149,6 +164,7 @@ class AdaFeedback:
 
     period: int | None = None
     random = False
+    by = "epoch"
 
     def __init__(
         self, name: str, n: int, measure: str, target: float, hysteresis: float, bounds: tuple[int, int, int]
@@ -160,6 +176,11 @@ class AdaFeedback:
         self.validated = False
         self.decisions = [Decision(0, start, math.nan, "the start")]
         self._lattice = _lattices(n)
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether the bounds leave only a single graph."""
+        return round_to_lattice(self.n, self._k_min) == round_to_lattice(self.n, self._k_max)
 
     def neighbors(self, epoch: int) -> int:
         """Return the number of neighbors in an epoch, according to the latest decision that applies to it."""

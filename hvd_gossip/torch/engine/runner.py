@@ -11,6 +11,7 @@ import torch
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
+from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.algorithms.runner import needs_feedback_loop
 from hvd_gossip.algorithms.solo import Solo
@@ -28,6 +29,7 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.graph_progress import GraphProgress
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
@@ -63,6 +65,7 @@ class OptimizerRunner:
         algorithm: the same, except that a single replica takes plain steps.
         engine: takes the steps. After loading, it may belong to another method until the next step begins.
         monitor: compares the times of the ranks' steps.
+        graph_progress: warns if an adaptive graph does not advance.
         idle_steps: the number of steps that this rank has taken only for the sake of others, as in `join`.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
         observers: are called in each step, between the local update and the average that follows.
@@ -97,6 +100,7 @@ class OptimizerRunner:
         self.needs_closure = False
         self.warns_of_nan = True
         self._world = resources.world
+        self.graph_progress = GraphProgress(mixers._graph, is_first=self._world.rank == 0)
         self._number: int | None = None
         self._loaded: Mapping[str, Any] | None = None
         self._engines: dict[type[Engine], Engine] = {}
@@ -150,6 +154,8 @@ class OptimizerRunner:
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
         with torch.no_grad():
             self.begin_step()
+            if self.graph_progress.is_watching and self.averages_on_graph:
+                self.graph_progress.check_step(self.engine.mixer.schedule, self.epoch)
             result = self.engine.step(update, closure)
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
@@ -300,6 +306,7 @@ class OptimizerRunner:
         self._world.check_in_use()
         self.engine.cancel_pending()
         self.mixers.set_graph(graph, use)
+        self.graph_progress.follow(graph)
         self._follow_method()
 
     def _choose_method(self) -> None:
@@ -364,7 +371,9 @@ class OptimizerRunner:
         if self._awaits_engine and self._loaded:
             state = {"algorithm": None, **self._loaded}
         state |= {"step_count": self.step_count, "epoch": self.epoch}
-        state |= self.mixers.state_dict(self.optimizer) | self.parameters.state_dict()
+        state |= (
+            self.mixers.state_dict(self.optimizer) | self.parameters.state_dict() | self.graph_progress.state_dict()
+        )
         return mark_as_mean(state) if is_of_mean else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -377,6 +386,7 @@ class OptimizerRunner:
             self.mixers.automatic.load_state_dict(state)
             self._choose_method()
         self.parameters.load_state_dict(state)
+        self.graph_progress.load_state_dict(state)
 
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         """Load only the counters and the algorithm's state."""
@@ -420,6 +430,11 @@ class OptimizerRunner:
     def shares_gradients(self) -> bool:
         """Whether several ranks step with the same gradient."""
         return self.algorithm.centralized or self.engine.shares_gradients
+
+    @property
+    def averages_on_graph(self) -> bool:
+        """Whether there are several ranks, and their algorithm uses the graph that it is given."""
+        return self._world.size > 1 and uses_graph(self.algorithm)
 
     @property
     def _joining_ranks(self) -> World:

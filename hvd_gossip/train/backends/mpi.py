@@ -112,10 +112,11 @@ class MPIBackend(Backend):
             self.device_text += f"; allreduce by {backend}"
         elif ranks.size > 1:
             self.device_text += f"; transport {self.optimizer.gossip.transport_details}"
-        # The trainer itself names the method, and tells of a run that diverges.
+        # The trainer itself names the method, and tells of a run that diverges or whose graph never changes.
         self.optimizer.gossip.names_method = False
         self.optimizer.gossip.reports_payoff = False
         self.optimizer.gossip.warns_of_nan = False
+        self.optimizer.gossip.graph_progress.is_watching = False
         self.optimizer.gossip.monitor.remedies = remedies_for(config.data)
         if config.init_from:
             initial_model.install_optimizer_state(self.optimizer, self.model.named_parameters(), state)

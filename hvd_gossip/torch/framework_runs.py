@@ -1,0 +1,76 @@
+"""What a training framework tells a distributed optimizer: the length of the run, and the epoch."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from hvd_gossip.graphs.fitted_ada import dense_start, fitted_ada, length_of
+from hvd_gossip.torch.engine.runner import OptimizerRunner
+
+__all__ = ["RunPlan", "begin_epoch", "begin_run"]
+
+
+class RunPlan(NamedTuple):
+    """A run as a framework knows it when training starts. It has to be the same on all ranks.
+
+    Attributes:
+        epochs: the number of epochs, of which the last may be incomplete, or None if it is not known.
+        steps: the number of steps of an optimizer, or None if it is not known.
+        has_step_limit: whether the run ends after a number of steps instead of a number of epochs.
+        epochs_done: the number of epochs before this start.
+        steps_done: the number of steps before this start.
+    """
+
+    epochs: int | None
+    steps: int | None
+    has_step_limit: bool
+    epochs_done: int
+    steps_done: int
+
+
+def begin_run(runner: OptimizerRunner, plan: RunPlan) -> None:
+    """Fit `ada` without options to a run, on all ranks together, after any checkpoint has been loaded."""
+    progress = runner.graph_progress
+    progress.has_framework = True
+    # A run that resumes within an epoch may not announce that epoch. A loaded one may be the script's own choice.
+    if runner.epoch == 0:
+        begin_epoch(runner, plan.epochs_done)
+    if not runner.averages_on_graph:
+        return
+    rounds = count_rounds(runner, plan)
+    if progress.is_bare_ada:
+        fit_ada(runner, plan, rounds)
+    progress.check_run(runner.mixer.schedule, rounds, plan.epochs)
+
+
+def fit_ada(runner: OptimizerRunner, plan: RunPlan, rounds: int | None) -> None:
+    """Replace `ada` by its fitted graph. A resumed run keeps its length, or stays unfitted if it was saved that way."""
+    progress = runner.graph_progress
+    is_resumed = plan.steps_done > 0 and runner.step_count > 0
+    length = progress.length if is_resumed else length_of(None if plan.has_step_limit else plan.epochs, rounds)
+    # Asynchronous ranks have different step counts.
+    length = runner.resources.world.bcast(length)
+    n = runner.mixer.schedule.n
+    if length is not None:
+        runner.set_graph(fitted_ada(dense_start(n), length))
+        progress.note_fitted(length)
+    elif not is_resumed:
+        progress.warn_of_unknown_length(n)
+
+
+def count_rounds(runner: OptimizerRunner, plan: RunPlan) -> int | None:
+    """Return the optimizer's number of rounds at the end of a run. It may count its steps from another start."""
+    if plan.steps is None:
+        return None
+    steps = runner.step_count + max(1, plan.steps - plan.steps_done)
+    return runner.algorithm.round_of(steps - 1) + 1
+
+
+def begin_epoch(runner: OptimizerRunner, epoch: int) -> None:
+    """Set the epoch on all ranks together, unless the script does so itself."""
+    if runner.graph_progress.has_own_epochs or epoch == runner.epoch:
+        return
+    if runner.mixers.overlaps and runner.algorithm.capabilities.overlaps_backward:
+        # A forward pass without a step has begun an average on the graph of the last epoch.
+        runner.cancel_pending()
+    runner.epoch = epoch

@@ -16,3 +16,10 @@ def test_ranks_continue_with_the_k_of_a_simulation(cli, train, tmp_path):
     continued = ["--init_from", tmp_path / "first", "--keep_epochs", "true"]
     train(4, *DOUBLING, *continued, "--epochs", 3, "--run", tmp_path / "second").check()
     assert neighbors(tmp_path / "second") == [2, 4, 3]
+
+
+def test_decisions_reach_the_ranks_that_survive(train, tmp_path):
+    failure = ["--on_failure", "continue", "--failures", "4@1"]
+    train(5, *DOUBLING, *failure, "--epochs", 2, "--data.batch_size", 200, "--run", tmp_path / "run")
+    assert [failure["left"] for failure in records(tmp_path / "run")[0]["failures"]] == [4]
+    assert neighbors(tmp_path / "run")[1] == 3

@@ -83,6 +83,21 @@ def test_ada_goes_from_the_complete_graph_to_the_ring(options, length, steps):
     assert heard == dense_then_ring(*steps)
 
 
+@pytest.mark.parametrize(
+    ("gossip", "graph"),
+    [
+        ({"algorithm": "periodic_gossip:period=2"}, "ada:k0=3,by=round,over=2"),
+        ({"algorithm": "adpsgd"}, "ada:k0=3,by=round,over=4"),
+        ({"algorithm": "push_sum"}, "ada:k0=3,by=round,over=4 (pushing)"),
+        ({"fit_to_link": True}, "ada:k0=3,by=round,over=4"),
+        ({"group_size": 2}, "ada:k0=2,by=round,over=4"),
+    ],
+)
+def test_the_fit_counts_the_rounds_and_replicas_of_the_method(gossip, graph):
+    _, _, trainer = fit(gossip=gossip, max_epochs=1)
+    assert trainer.optimizers[0].gossip.mixer.schedule.name == graph
+
+
 def test_the_longest_shard_gives_the_length():
     data = torch.zeros(2 + 3 * (hvd.rank() == hvd.size() - 1), 1)
     _, _, trainer = fit(data=data, max_epochs=1, use_distributed_sampler=False)

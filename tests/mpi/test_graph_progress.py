@@ -13,7 +13,7 @@ from hvd_gossip.graphs import FunctionSchedule
 from hvd_gossip.torch.engine.graph_progress import GraphProgress
 
 pytestmark = pytest.mark.usefixtures("initialized")
-ON_FOUR_RANKS = pytest.mark.ranks(1, 2, 4, reason="fewer ranks have a single lattice, and the imports take long")
+ON_FOUR_RANKS = pytest.mark.ranks(4, reason="fewer ranks have a single lattice, and the imports take long")
 
 
 class Listener(torch.nn.Module):

@@ -59,6 +59,7 @@ def step(module, optimizer, seed):
 
 @pytest.mark.parametrize(("algorithm", "parts"), WAYS)
 @pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.filterwarnings("ignore:.*Ada needs at least 4 replicas")
 def test_the_trajectory_is_the_same_to_the_last_bit(here, path, algorithm, graph, parts):
     made = pair(algorithm, graph, parts)
     for number in range(9):

@@ -119,8 +119,9 @@ class GraphProgress:
         if not self._is_first:
             return
         if schedule.n < 4:
-            advice = "Ada needs at least 4 replicas."
-        elif self.has_framework:
+            warn_user(f"graph {schedule.name!r} {problem}, because Ada needs at least 4 replicas.")
+            return
+        if self.has_framework:
             advice = 'In a new run, use graph="ada", which is fitted to the run.'
         else:
             advice = f"Use {suggested_graph(schedule.n)}, and call optimizer.set_epoch(epoch) before each epoch."

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from harness import SMALL, records
+import shutil
+
+from harness import SMALL, finish, records, start
 
 DOUBLING = ["--graph", "ada_feedback:target=1e-12", *SMALL]
 
@@ -18,8 +20,10 @@ def test_ranks_continue_with_the_k_of_a_simulation(cli, train, tmp_path):
     assert neighbors(tmp_path / "second") == [2, 4, 3]
 
 
-def test_decisions_reach_the_ranks_that_survive(train, tmp_path):
+def test_decisions_reach_the_ranks_that_survive(python, tmp_path):
+    train = ["--with-ft", "ulfm", *python, shutil.which("hvd-gossip"), "train"]
     failure = ["--on_failure", "continue", "--failures", "4@1"]
-    train(5, *DOUBLING, *failure, "--epochs", 2, "--data.batch_size", 200, "--run", tmp_path / "run")
+    options = ["--epochs", 2, "--data.batch_size", 200, "--run", tmp_path / "run"]
+    finish(start(5, *train, *DOUBLING, *failure, *options)).check()
     assert [failure["left"] for failure in records(tmp_path / "run")[0]["failures"]] == [4]
     assert neighbors(tmp_path / "run")[1] == 3

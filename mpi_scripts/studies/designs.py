@@ -35,7 +35,7 @@ GRAPHS = {
     "ring": "--graph ring",
     "one peer": "--graph one_peer_exponential",
     "random ring": "--graph random_ring",
-    "Ada": "--graph ada",
+    "Ada": "--graph ada:over=20",
     "pairs": "--graph base_k:k=1",
     "node peers": "--graph node_peers:ranks_per_node=4",
 }

@@ -4,9 +4,9 @@ folder: runs/treebank
 implementations:
   allreduce: {algorithm: allreduce}
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
-  Ada: {graph: ada}
+  Ada: {graph: "ada:over=3"}
   ring: {graph: ring}
-  Ada_gain: {algorithm: "dpsgd:gain=true", graph: ada}           # compensates for clipping on each replica
+  Ada_gain: {algorithm: "dpsgd:gain=true", graph: "ada:over=3"}  # compensates for clipping on each replica
 scales: [24]
 seeds: [1]
 learning_rates: [0.64]

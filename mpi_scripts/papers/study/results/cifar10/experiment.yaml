@@ -13,7 +13,7 @@ implementations:
     - 1
     - 2
   Ada:
-    graph: ada
+    graph: "ada:over=20"
     seeds:
     - 1
     - 2

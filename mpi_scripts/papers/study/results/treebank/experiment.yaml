@@ -5,12 +5,12 @@ implementations:
   gossip:
     algorithm: adaptive_groups:bits=auto,delay=true
   Ada:
-    graph: ada
+    graph: "ada:over=3"
   ring:
     graph: ring
   Ada_gain:
     algorithm: dpsgd:gain=true
-    graph: ada
+    graph: "ada:over=3"
 scales:
 - 24
 seeds:

@@ -272,3 +272,29 @@ def test_a_rank_that_has_joined_still_owns_its_slice(here, monkeypatch, transpor
         results.append(values_of(model))
         hvd.shutdown()
     torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_blocks_connect_by_nccl_while_a_rank_has_joined(here, monkeypatch, overlaps):
+    graph = f"ada:k0={here.size - 1},by=round,over=3"
+
+    def train_unevenly(device):
+        model = network().to(device)
+        plain = torch.optim.SGD(model.parameters(), lr=0.05)
+        optimizer = hvd.DistributedOptimizer(plain, graph=graph, overlap=model if overlaps else None)
+        for step in range(1 if here.rank == 1 else 4):
+            optimizer.zero_grad()
+            squared_output(model, batch(step, here.rank).to(device)).backward()
+            optimizer.step()
+        hvd.join()
+        return values_of(model).cpu()
+
+    with pretended_cuda(monkeypatch) as cuda:
+        hvd.init()
+        torch.cuda.set_device(here.rank)
+        result = train_unevenly("cuda")
+        assert cuda.groups[0].collectives
+        check_groups(here, cuda)
+        hvd.shutdown()
+    hvd.init()
+    torch.testing.assert_close(result, train_unevenly("cpu"))

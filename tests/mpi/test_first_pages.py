@@ -18,6 +18,25 @@ def _started_as_a_script(here, folder, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py"])
 
 
+@pytest.mark.ranks(4, reason="Ada needs four replicas to change")
+def test_the_script_for_ada_thins_out(here):
+    hvd.init()
+    model = torch.nn.Linear(2, 1)
+    variables = {"hvd": hvd, "model": model, "epochs": 2, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
+    neighbors = []
+
+    def train_one_epoch():
+        optimizer = variables["optimizer"]
+        optimizer.zero_grad()
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        neighbors.append(optimizer.gossip.traffic.neighbors - sum(neighbors))
+
+    variables["train_one_epoch"] = train_one_epoch
+    exec(examples("ada.rst")[0], variables)
+    assert neighbors == [3, 2]
+
+
 def check_checkpoint(variables: dict, path: str) -> None:
     """Check that rank 0 has saved the mean of all replicas."""
     hvd.barrier()

@@ -18,19 +18,17 @@ delay; Kolehmainen et al., NoLoCo (2025), arXiv:2506.10911, whose rule we interp
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
 from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
+from hvd_gossip.algorithms.drift import drives_apart, stable_momentum, tried_rounds
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.compression import few_bits
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later, overlaps
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, real_rows, round_to, sent_dtype
 from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks
@@ -44,8 +42,6 @@ __all__ = ["DiLoCo", "NoLoCo"]
 PACKED_BITS = 4
 CHECKSUMS = 32_749
 """A prime that is small enough for exact sums of squares."""
-TRIED_ROUNDS, MAX_GROWTH = 200, 2.0
-"""Replicas drift apart if their disagreement grows so many times in the second half of so many rounds."""
 
 
 class State(NamedTuple):
@@ -238,28 +234,12 @@ class NoLoCo(OuterOptimizer):
 
     def prepare(self, schedule: Schedule) -> Schedule:
         """Return the schedule, with a warning if the momentum drives replicas apart on it."""
-        rounds = [schedule(t).matrix() for t in range(min(schedule.period or TRIED_ROUNDS, TRIED_ROUNDS))]
+        rounds = tried_rounds(schedule)
         if drives_apart(rounds, self.outer_lr, self.outer_momentum):
-            lower = [mu / 10 for mu in range(9, -1, -1) if mu / 10 < self.outer_momentum]
-            safe = next((mu for mu in lower if not drives_apart(rounds, self.outer_lr, mu)), None)
+            safe = stable_momentum(rounds, self.outer_lr, self.outer_momentum)
             warnings.warn(
                 f"algorithm 'noloco' drives replicas apart on graph {schedule.name!r} with outer_momentum = "
                 f"{self.outer_momentum:g}. Use {'a lower outer_lr' if safe is None else f'outer_momentum={safe:g}'}.",
                 stacklevel=2,
             )
         return super().prepare(schedule)
-
-
-def drives_apart(rounds: Sequence[Any], eta: float, mu: float) -> bool:
-    """Return whether NoLoCo without gradients lets a disagreement grow, on these matrices again and again."""
-    theta = generator("disagreement", 0).standard_normal((rounds[0].shape[0], 4))
-    m, logarithms = np.zeros_like(theta), []
-    for t in range(TRIED_ROUNDS):
-        m = mu * m + theta - rounds[t % len(rounds)] @ theta
-        theta = theta - eta * m
-        theta, m = theta - theta.mean(axis=0), m - m.mean(axis=0)
-        if (size := np.hypot(np.linalg.norm(theta), np.linalg.norm(m))) < 1e-12:
-            return False
-        theta, m = theta / size, m / size
-        logarithms.append(np.log(size))
-    return bool(sum(logarithms[TRIED_ROUNDS // 2 :]) > np.log(MAX_GROWTH))

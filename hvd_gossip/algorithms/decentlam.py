@@ -6,7 +6,8 @@ The local optimizer then steps with g' instead of g. For SGD with momentum b, th
 `x <- x - lr m`.
 
 Averaging is part of the gradient, so momentum applies to both. If the learning rate is 0, the gradient is left
-unchanged. Requires a symmetric W.
+unchanged. Requires a symmetric W. On graphs that change, such as `random_ring`, a large momentum drives the replicas
+apart at any learning rate, and a warning says so before the first step.
 
 Memory: no extra copies. Communication per rank and step: the model to each out-neighbor.
 

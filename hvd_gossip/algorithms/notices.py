@@ -1,4 +1,4 @@
-"""What users are told about the method: the start-up line, and the warning that an optimizer would need the gain."""
+"""What users are told about the method: the start-up line, and warnings that depend on the optimizer."""
 
 from __future__ import annotations
 
@@ -6,16 +6,26 @@ import torch
 
 from hvd_gossip.algorithms.adaptive_groups import FEW_BITS
 from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.decentlam import DecentLaM
+from hvd_gossip.algorithms.drift import drives_apart, stable_momentum, tried_rounds
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import needs_exact_means, shown_name
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import INT4
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["describe_fallback", "describe_mean", "describe_method", "how_to_gossip", "warn_of_short_steps"]
+__all__ = [
+    "describe_fallback",
+    "describe_mean",
+    "describe_method",
+    "how_to_gossip",
+    "warn_of_drift",
+    "warn_of_short_steps",
+]
 
 DECLARE_RULE = "set optimizer.normalizes_gradients to whether it normalizes them as Adam does"
 
@@ -77,6 +87,19 @@ def describe_gain(optimizer: torch.optim.Optimizer) -> str:
         f"updates of {name} are not scaled (if it normalizes gradients as Adam does, set "
         "optimizer.normalizes_gradients = True)"
     )
+
+
+def warn_of_drift(algorithm: Algorithm, schedule: Schedule, momentum: float) -> None:
+    """Warn if DecentLaM diverges on a schedule with this momentum. That cannot happen on a static graph."""
+    if not isinstance(algorithm, DecentLaM) or schedule.period == 1:
+        return
+    rounds = tried_rounds(schedule)
+    if drives_apart(rounds, 1.0, momentum):
+        safe = stable_momentum(rounds, 1.0, momentum) or 0.0
+        warn_user(
+            f"algorithm {algorithm.name!r} diverges on graph {schedule.name!r} with a momentum of {momentum:g}. Use a "
+            f"static graph, a momentum of at most {safe:g}, or algorithm 'dpsgd:correct_momentum=true'."
+        )
 
 
 def warn_of_short_steps(algorithm: Algorithm, optimizer: torch.optim.Optimizer, replicas: int) -> None:

@@ -72,6 +72,10 @@ class Runner(ABC):
     def _local_optimizer(self, update: Callable[[], None]) -> LocalOptimizer:
         """Return what the algorithm's `step` sees of the optimizers."""
 
+    def _schedule(self) -> Schedule:
+        """Return the graphs that the mixer follows."""
+        return cast("Any", self.mixer).schedule
+
     @property
     def algorithm_mixer(self) -> Mixer:
         """The mixer that the algorithm is given."""

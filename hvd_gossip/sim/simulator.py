@@ -15,7 +15,7 @@ from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.algorithms.method_choice import GOSSIP, build_default, choose_default, choose_method, method_to_continue
-from hvd_gossip.algorithms.notices import describe_fallback, warn_of_short_steps
+from hvd_gossip.algorithms.notices import describe_fallback, warn_of_drift, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
@@ -117,6 +117,7 @@ class Simulator(Runner):
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
         # A clock may wrap the mixer later.
+        self._own_mixer: Any = self.mixer
         self._four_bits = self.mixer if isinstance(self.mixer, FourBitMixer) else None
         self.mixer.traffic.time_on(self.buffers)
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
@@ -131,6 +132,8 @@ class Simulator(Runner):
         )
         check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)
+        if not method.centralized:
+            warn_of_drift(method, self._schedule(), options.momentum)
         self._spans_nodes = False
         self._overlap = False
         self.feedback = self._build_feedback(method)
@@ -174,6 +177,9 @@ class Simulator(Runner):
 
     def state_tensors(self) -> StateTensors:
         return self.optimizers.state_tensors()
+
+    def _schedule(self) -> Schedule:
+        return self._own_mixer.schedule
 
     def step(self, batches: Batches) -> Tensor:
         """Take one training step on all replicas.
@@ -255,6 +261,7 @@ class Simulator(Runner):
         self.gradients.keep(rows)
         self.optimizers.keep(rows, self.gradients)
         self.replace_mixer(mixer)
+        self._own_mixer = mixer
         self._four_bits = mixer if isinstance(mixer, FourBitMixer) else None
         if self.feedback:
             cycle = getattr(mixer, "schedule", None)

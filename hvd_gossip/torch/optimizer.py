@@ -213,7 +213,17 @@ def DistributedOptimizer(
         # From here on, this rank only deals with the ranks that hold the same shard.
         ranks = sharding.peers
     mixers = MixerBuilder(
-        ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, default, chooses_compression
+        ranks,
+        method,
+        graph,
+        allreduce_backend,
+        dtype,
+        group_size,
+        overlaps,
+        transport,
+        default,
+        chooses_compression,
+        options.momentum,
     )
     make_way_for(optimizer, ranks)
     resources = Resources(ranks)

@@ -22,6 +22,7 @@ from hvd_gossip.algorithms.method_choice import (
     method_to_continue,
     needs_exact_means,
 )
+from hvd_gossip.algorithms.notices import warn_of_drift
 from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
@@ -155,6 +156,7 @@ class MixerBuilder:
         transport: one of `TRANSPORTS`.
         default: as in `Choice`. With one, `method_for` tells which method takes the place of this one.
         chooses_compression: whether the user has named neither an algorithm nor a compression.
+        momentum: that of the optimizer, for warnings about the graph.
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
@@ -179,12 +181,14 @@ class MixerBuilder:
         transport: str = "auto",
         default: str | None = None,
         chooses_compression: bool = False,
+        momentum: float = 0.0,
     ) -> None:
         self.default = default
         self.chooses_compression = chooses_compression
         self._graph_method = DPSGD() if default else method
         self._ranks = ranks
         self.method = method
+        self._momentum = momentum
         self._has_groups = group_size is not None
         self._allreduce_backend = allreduce_backend
         self._compression = compression
@@ -309,7 +313,12 @@ class MixerBuilder:
         if is_auto(graph):
             return GroupCycle(ranks.nodes()), [1] * ranks.size
         left, groups = self._remaining(graph)
-        prepare = partial(prepare_schedule, self._graph_method, left, len(groups))
+
+        def prepare() -> Schedule:
+            prepared = prepare_schedule(self._graph_method, left, len(groups))
+            warn_of_drift(self._graph_method, prepared, self._momentum)
+            return prepared
+
         return ranks.run_collectively(lambda: ranks.warn_on_rank_0(prepare)), groups
 
     def _remaining(self, graph: str | Topology | Schedule) -> tuple[str | Topology | Schedule, list[int]]:

@@ -10,6 +10,7 @@ ENTRIES = [
     "solo",
     "dpsgd:order=atc",
     "dpsgd:order=awc",
+    "delay_by_one",
     "delayed",
     "delayed:average=global",
     "gradient_tracking",

@@ -142,7 +142,7 @@ def can_overlap(algorithm: Algorithm) -> bool:
 def takes_gradient_first(algorithm: Algorithm) -> bool:
     """Return whether a step needs the gradient before the optimizer's update, so that a closure runs only once."""
     can = algorithm.capabilities
-    return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward
+    return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward or can.delays_average
 
 
 def uses_backend(algorithm: Algorithm, options: Options) -> bool:

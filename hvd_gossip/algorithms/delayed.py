@@ -1,16 +1,17 @@
-"""Delay-by-one: combine the average of the latest models with a gradient that is one step stale.
+"""Stale gradients: combine the average of the latest models with a gradient that is one step stale.
 
 `X(t+1) = W X(t) + u(W X(t), g(X(t-1)))`,  X(-1) = X(0)
 
-Because the staleness is exactly one step, `overlap` can compute the average and the gradient at the same time. The
-paper's abstract does not specify W, so both the global average 11ᵀ/n and the neighborhood average are available. The
-model visible to the user is X(t-1). Assumes that W is doubly stochastic.
+Because the staleness is exactly one step, `overlap` can compute the average and the gradient at the same time. W is
+that of the graph, or the global average 11ᵀ/n. The model visible to the user is X(t-1). Assumes that W is doubly
+stochastic. On a quadratic with momentum 0.9, this is stable only below about a fortieth of allreduce's largest learning
+rate.
 
 Memory: one copy of the model. Communication per rank and step: the model to each out-neighbor, or `2 (n - 1)/n` times
 the model size for the global average.
 
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119;
-the equation is our interpretation.
+the equation is one interpretation of its delay-by-one. `hvd_gossip.algorithms.delay_by_one` is the one that we prefer.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ AVERAGES = ("global", "neighbors")
 
 
 class State(NamedTuple):
-    """The state of delay-by-one.
+    """The state of D-PSGD with stale gradients.
 
     Attributes:
         newest: X(t), while x holds X(t-1).

@@ -16,6 +16,7 @@ from hvd_gossip.algorithms.choco import Choco
 from hvd_gossip.algorithms.d2 import D2
 from hvd_gossip.algorithms.dasgd import DaSGD
 from hvd_gossip.algorithms.decentlam import DecentLaM
+from hvd_gossip.algorithms.delay_by_one import DelayByOne
 from hvd_gossip.algorithms.delayed import Delayed
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.dsgd_ac import DSGDAC
@@ -72,6 +73,7 @@ ALGORITHMS: dict[str, Callable[..., Algorithm]] = {
     "d2": D2,
     "dasgd": DaSGD,
     "decentlam": DecentLaM,
+    "delay_by_one": DelayByOne,
     "delayed": Delayed,
     "diloco": DiLoCo,
     "dpsgd": DPSGD,

@@ -52,6 +52,9 @@ class Capabilities:
         averages_every_step: it exchanges in every step, so with the gain its replicas also share their second moments.
         ignores_graph: it accepts a graph but never averages on it, because it takes only global averages, or none.
             This counts only for the classes of this package.
+        delays_average: a step begins by applying the average that the previous step has started, so a closure has to
+            be evaluated before the step.
+        corrects_momentum: it feeds its averages back into the momentum, so the local optimizer must have one.
     """
 
     uses_gradient: bool = False
@@ -71,6 +74,8 @@ class Capabilities:
     supports_shards: bool = True
     averages_every_step: bool = False
     ignores_graph: bool = False
+    delays_average: bool = False
+    corrects_momentum: bool = False
 
 
 class Pairing(NamedTuple):

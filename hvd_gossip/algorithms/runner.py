@@ -94,7 +94,7 @@ class Runner(ABC):
     @property
     def may_delay(self) -> bool:
         """Whether a step may leave its average to the next one."""
-        return bool(self.feedback and self.feedback.may_delay)
+        return self.algorithm.capabilities.delays_average or bool(self.feedback and self.feedback.may_delay)
 
     @property
     def traffic(self) -> Traffic:

@@ -9,9 +9,9 @@ implementations:
   allreduce: {algorithm: allreduce}
   fixed_ring: {algorithm: adpsgd, graph: ring, data: {sharding: dynamic}}
   random_ring: {algorithm: adpsgd, graph: random_ring, data: {sharding: dynamic}}
-  # Delay-by-one has two readings: the gradient is one step stale, or it is fresh and only the average is delayed.
-  delay_by_one: {algorithm: "delayed:average=global", overlap: true}
-  delayed_average: {algorithm: "dpsgd:order=awc", graph: complete, overlap: true}
+  # Delay-by-one has two readings: the gradient is fresh and only the average is delayed, or it is one step stale.
+  delay_by_one: {algorithm: delay_by_one}
+  stale_gradients: {algorithm: "delayed:average=global", overlap: true}
   synchronous_fixed_ring: {graph: ring}
   synchronous_random_ring: {graph: random_ring}
 scales: [16, 32, 64, 128]

@@ -104,6 +104,7 @@ PATHS = {
     "d2": {"graph": "ring:weights=lazy", "algorithm": "d2"},
     "adpsgd": {"graph": "ring", "algorithm": "adpsgd:staleness=2"},
     "default": {"width": 10_000},
+    "delay by one": {"algorithm": "delay_by_one"},
 }
 PATHS_IN_CI = ("delayed", "slices", "adpsgd", "default")
 
@@ -254,7 +255,13 @@ def check_values(job: Job, tolerance: float) -> None:
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("algorithm", "blocks"),
-    [("dpsgd", False), ("dpsgd:order=awc", False), ("local_sgd:period=2", True), ("push_sum:stale=true", True)],
+    [
+        ("dpsgd", False),
+        ("dpsgd:order=awc", False),
+        ("local_sgd:period=2", True),
+        ("push_sum:stale=true", True),
+        ("delay_by_one", True),
+    ],
 )
 def test_averages_behind_the_passes_of_a_model_go_on(survive, algorithm, blocks):
     """Two ranks with targets 1 and 3 are left."""

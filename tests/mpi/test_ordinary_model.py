@@ -49,7 +49,7 @@ def mean(model):
         return model.weight.mean().item()
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd", "d2", "choco", "delayed", "dasgd", "adpsgd"])
+@pytest.mark.parametrize("algorithm", ["dpsgd", "d2", "choco", "delay_by_one", "delayed", "dasgd", "adpsgd"])
 def test_a_write_of_one_rank_moves_the_mean_once(here, path, algorithm):
     optimizer = distribute(model := line(), algorithm=algorithm)
     train(model, optimizer, 4)
@@ -67,7 +67,7 @@ def test_a_write_of_any_rank_counts_in_an_asynchronous_group(here):
     assert mean(model) == pytest.approx(1)
 
 
-@pytest.mark.parametrize("algorithm", ["d2", "delayed", "dasgd:xi=1", "adpsgd"])
+@pytest.mark.parametrize("algorithm", ["d2", "delay_by_one", "delayed", "dasgd:xi=1", "adpsgd"])
 def test_regular_writes_add_to_the_updates(here, algorithm):
     optimizer, means = distribute(model := line(here.rank), lr=1.0, algorithm=algorithm), []
     for _ in range(2):
@@ -247,7 +247,7 @@ def test_gradients_are_exchanged_after_a_model_had_another_dtype(here):
     assert model.weight.item() == pytest.approx(1 + (here.size - 1) / 2)
 
 
-@pytest.mark.parametrize("algorithm", ["gradient_tracking", "d2", "delayed", "dasgd:period=2"])
+@pytest.mark.parametrize("algorithm", ["gradient_tracking", "d2", "delay_by_one", "delayed", "dasgd:period=2"])
 def test_a_state_that_is_saved_right_after_freezing_goes_on_as_the_original(here, algorithm):
     torch.manual_seed(here.rank)
     optimizer = distribute(model := nn.Linear(3, 1).double(), 1.0, algorithm=algorithm)

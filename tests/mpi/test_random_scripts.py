@@ -26,6 +26,7 @@ SPECS += ["noloco:period=3,delay=2,xi=0.5", "delayed:average=global", "gradient_
 UNLIKE_PLAIN = ("delayed", "dasgd", "diloco", "noloco", "quasi_global", "push_sum:stale")
 """Methods whose equal replicas take other steps than their optimizer would alone."""
 BY_GLOO = ("adaptive_groups", "dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
+BY_GLOO += ("delay_by_one",)
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
 
 

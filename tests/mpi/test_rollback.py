@@ -40,7 +40,9 @@ def test_an_asynchronous_exchange_leaves_nan_on_its_rank(here, monkeypatch, way,
         assert model.weight.isnan().all()
 
 
-@pytest.mark.parametrize("way", ["adaptive_groups:delay=true", "delayed", "dasgd:period=2", "adpsgd", "fit_to_link"])
+@pytest.mark.parametrize(
+    "way", ["adaptive_groups:delay=true", "delay_by_one", "delayed", "dasgd:period=2", "adpsgd", "fit_to_link"]
+)
 @pytest.mark.parametrize("later_steps", [0, 1])
 def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, way, later_steps):
     """The weights are loaded soon after they were saved, which is a small write on ranks that are still finite."""

@@ -23,7 +23,7 @@ from hvd_gossip.utils import accelerator
 
 from .test_join_training import trained as joined
 
-GLOBAL = ("global", "pga", "local_sgd", "dasgd", "diloco", "adaptive_period")
+GLOBAL = ("global", "pga", "local_sgd", "dasgd", "delay_by_one", "diloco", "adaptive_period")
 """Parts of the names of methods with means over all ranks, whose terms each library adds in an order of its own."""
 
 

@@ -28,7 +28,7 @@ from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.train import TrainConfig
 from hvd_gossip.train.setup import build, build_method
 
-LATE = ["dasgd", "diloco:delay=1", "noloco:delay=1", "push_sum:stale=true"]
+LATE = ["dasgd", "delay_by_one", "diloco:delay=1", "noloco:delay=1", "push_sum:stale=true"]
 SIMULATED = [
     {"compression": torch.float16},
     {"group_size": 1},

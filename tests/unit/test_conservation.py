@@ -51,7 +51,7 @@ MEAN_MOVES = [
     ),
     *("adaptive_period:period=2,initial=4", "solo", "choco", "choco:compressor=sign,gamma=0.2"),
     *("choco:compressor=(random_k:fraction=0.3)", "periodic_global_average:period=4,base=(periodic_gossip:period=2)"),
-    *("quasi_global:momentum=0", "dasgd:period=2,delay=0,xi=0.3"),
+    *("quasi_global:momentum=0", "dasgd:period=2,delay=0,xi=0.3", "delay_by_one"),
 ]
 
 

@@ -43,6 +43,7 @@ CLOCK = {
         {"graph": "ring", "algorithm": "choco:compressor=(top_k:fraction=0.1)"},
         {"graph": "ring", "group_size": 2},
         {"graph": "ring", "algorithm": "adpsgd:rate=0.25"},
+        {"algorithm": "delay_by_one"},
     ],
     ids=str,
 )

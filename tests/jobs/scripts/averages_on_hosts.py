@@ -13,6 +13,7 @@ CASES = [
     {"algorithm": "delayed:average=global", "overlap": True},
     {"algorithm": "local_sgd:period=5"},
     {"algorithm": "dasgd:period=2"},
+    {"algorithm": "delay_by_one"},
     {"fit_to_link": True},
     {"group_size": 3},
 ]

@@ -37,7 +37,7 @@ class AverageState(Algorithm):
         base: the algorithm to wrap. It must average the model itself.
 
     Raises:
-        ValueError: `base` does not average the model itself.
+        ValueError: `base` does not average the model itself, or corrects the momentum.
     """
 
     name = "average_state"
@@ -49,6 +49,11 @@ class AverageState(Algorithm):
                 f"algorithm {self.name!r} cannot wrap {base.name!r}, which does not average the model itself. Use a "
                 "base such as dpsgd, gradient_tracking, d2, exact_diffusion, delayed, quasi_global, local_sgd or "
                 "gossip_pga."
+            )
+        if base.capabilities.corrects_momentum:
+            raise ValueError(
+                f"algorithm {self.name!r} cannot be combined with correct_momentum, because it averages the momentum "
+                "itself. Remove one of them."
             )
         self.requirements = base.requirements
         self.capabilities = dataclasses.replace(

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
+from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requirements, check_schedule
 from hvd_gossip.graphs import Schedule
@@ -47,6 +48,8 @@ class LocalOptimizer:
         blocks: returns the PyTorch optimizers behind `update`, with this step's gradients and learning rates.
         when_averaged: calls a function once the parameters hold the result of the last `mix` or `mix_last`, before the
             optimizer or the script uses them.
+        correction: feeds averages back into the momentum, or None unless the algorithm has `corrects_momentum`.
+        period: the number of updates from one call of `step` to the next, which `periodic_gossip` raises.
     """
 
     update: Callable[[], None]
@@ -58,6 +61,8 @@ class LocalOptimizer:
     feedback: Feedback | None = None
     blocks: Callable[[], Iterable[Block]] = lambda: ()
     when_averaged: Callable[[AfterAverage], None] = lambda callback: callback(None)
+    correction: MomentumCorrection | None = None
+    period: int = 1
 
 
 class Algorithm(ABC):

@@ -60,6 +60,7 @@ class Options(NamedTuple):
         estimates_step_size: whether the optimizers of several replicas need no learning rate, like Prodigy.
         has_separate_optimizers: whether each simulated replica has an optimizer of its own.
         is_simulated: whether all replicas run in one process.
+        lacks_momentum: whether the optimizer has no momentum that can be corrected.
     """
 
     graph: bool = False
@@ -91,6 +92,7 @@ class Options(NamedTuple):
     has_separate_optimizers: bool = False
     is_simulated: bool = False
     balanced_sharding: bool = False
+    lacks_momentum: bool = False
 
 
 class Effect(Enum):
@@ -266,6 +268,15 @@ RULES = (
             "which has a momentum of its own",
             "Set the optimizer's momentum to 0 and use '{name}:momentum={options.momentum}'.",
         ),
+    ),
+    Rule(
+        lambda a, o: o.lacks_momentum and a.capabilities.corrects_momentum,
+        "{options.optimizer_name} has no momentum that correct_momentum could correct. Remove that option, or use SGD "
+        "or RMSprop with momentum, Adam, AdamW, NAdam or RAdam.",
+    ),
+    Rule(
+        lambda a, o: o.fit_to_link and a.capabilities.corrects_momentum,
+        option_conflict("`fit_to_link`", "the option correct_momentum"),
     ),
     Rule(
         lambda a, o: o.needs_closure and o.is_simulated,

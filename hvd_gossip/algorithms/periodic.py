@@ -82,7 +82,8 @@ class PeriodicGossip(Periodic):
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         if self.ends_period(local.step_index):
-            local = dataclasses.replace(local, step_index=local.step_index // self.period)
+            rounds = local.step_index // self.period
+            local = dataclasses.replace(local, step_index=rounds, period=local.period * self.period)
             return self.base.step(x, local, mixer, state)
         local.update()
         return state

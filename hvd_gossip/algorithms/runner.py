@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, cast
 
 from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
@@ -11,6 +12,7 @@ from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import ConstantFeedback
+from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
@@ -53,6 +55,7 @@ class Runner(ABC):
         self.observers: list[Callable[[], None]] = []
         self.feedback: Feedback | None = None
         self._state = AlgorithmState()
+        self._correction = MomentumCorrection()
         self._past_traffic = Traffic()
 
     @property
@@ -123,6 +126,9 @@ class Runner(ABC):
             mixer: replaces the runner's mixer in this step.
         """
         local = self._local_optimizer(self._observed(update) if self.observers else update)
+        if self.algorithm.capabilities.corrects_momentum:
+            self._correction.set_round(self._schedule(), self.algorithm.round_of(self.step_count), self.epoch)
+            local = replace(local, correction=self._correction)
         mixer = mixer or self.algorithm_mixer
         if self.feedback:
             self.feedback.mixer = mixer
@@ -167,6 +173,7 @@ class Runner(ABC):
     def reset_state(self, packed: Any = None) -> None:
         """Drop the algorithm's state. The next step starts with a new one, or with a saved one."""
         self._state.reset(packed)
+        self._correction.reset()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters and the algorithm's state."""

@@ -14,6 +14,7 @@ from hvd_gossip.algorithms.adaptive_groups import build_controllers
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
+from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
 from hvd_gossip.algorithms.method_choice import GOSSIP, build_default, choose_default, choose_method, method_to_continue
 from hvd_gossip.algorithms.notices import describe_fallback, warn_of_drift, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
@@ -129,6 +130,7 @@ class Simulator(Runner):
             optimizer_name=type(self.optimizer).__name__,
             needs_closure=requires_closure(type(self.optimizer)),
             has_separate_optimizers=not self.optimizers.stacked,
+            lacks_momentum=not has_momentum(self.optimizer),
         )
         check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)

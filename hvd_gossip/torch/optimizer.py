@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.compatibility import (
     momentum_of,
     option_warnings,
 )
+from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.method_choice import choose_default, choose_method
 from hvd_gossip.algorithms.notices import warn_of_short_steps
@@ -175,6 +176,7 @@ def DistributedOptimizer(
             needs_closure=needs_closure(optimizer),
             is_zero_redundancy=ranks.size > 1 and is_zero_redundancy(optimizer),
             estimates_step_size=replicas > 1 and not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ())),
+            lacks_momentum=not has_momentum(optimizer),
         )
         method = build_algorithm(algorithm)
         names = parameter_names(optimizer, named_parameters)
@@ -197,6 +199,7 @@ def DistributedOptimizer(
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,
             "whether the algorithm was named": default,
             "the algorithm's gain": bool(method.uses_gain),
+            "the algorithm's momentum correction": method.capabilities.corrects_momentum,
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
             "whether compression is 'auto'": chooses_compression,

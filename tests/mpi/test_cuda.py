@@ -35,6 +35,8 @@ EVERYWHERE = [{}, {"compression": "int4"}, GOSSIP, GOSSIP | {"optimizer": "AdamW
 CASES = [
     *({"algorithm": entry} for entry in TABLE),
     {"algorithm": "dpsgd:order=awc", "overlap": True},
+    {"algorithm": "dpsgd:correct_momentum=true", "overlap": True},
+    {"algorithm": "delay_by_one", "transport": "mpi"},
     {"algorithm": "push_sum:stale=true"},
     {"algorithm": "diloco:period=3,delay=2,compression=bf16"},
     {"optimizer": "AdamW", "overlap": True},
@@ -168,7 +170,15 @@ def test_the_device_refuses_what_cuda_would_and_counts_waits(cuda, gpu):
 
 @pytest.mark.parametrize(
     "options",
-    [GOSSIP, GOSSIP | {"optimizer": "AdamW"}, {"overlap": True}, {"algorithm": "dpsgd"}, {"algorithm": "allreduce"}],
+    [
+        GOSSIP,
+        GOSSIP | {"optimizer": "AdamW"},
+        {"overlap": True},
+        {"algorithm": "dpsgd"},
+        {"algorithm": "allreduce"},
+        {"algorithm": "dpsgd:correct_momentum=true"},
+        {"algorithm": "dpsgd:correct_momentum=true,gain=true", "optimizer": "AdamW", "overlap": True},
+    ],
     ids=str,
 )
 def test_a_step_never_makes_the_host_wait(cuda, gpu, options):

@@ -126,6 +126,8 @@ METHODS = [
     ("sgd", {"algorithm": "exact_diffusion", "graph": "ring"}),
     ("sgd", {"algorithm": "quasi_global", "graph": "ring:weights=lazy"}),
     ("sgd", {"algorithm": "decentlam", "graph": "ring:weights=lazy"}),
+    ("momentum", {"algorithm": "delay_by_one"}),
+    ("adamw", {"algorithm": "dpsgd:correct_momentum=true,gain=false", "graph": "ring:weights=lazy"}),
 ]
 
 

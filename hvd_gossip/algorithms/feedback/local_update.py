@@ -17,6 +17,7 @@ __all__ = [
     "Block",
     "LocalUpdate",
     "Trained",
+    "correction_factors",
     "effective_gradients",
     "positioned_parameters",
     "trained_parameters",
@@ -25,6 +26,9 @@ __all__ = [
 
 MIN_OWN_GROUP_LENGTH = 1 << 16
 """On a CPU, a parameter group of its own costs a tensor of this size less than a copy for its gain."""
+MIN_RATE_PART = 0.1
+"""Corrections are divided by at least this part of the highest learning rate so far. Otherwise a rate near zero would
+inflate the momentum, and a warm restart would throw the replicas apart."""
 
 
 class Block(NamedTuple):
@@ -208,7 +212,7 @@ class LocalUpdate:
         stepping: Iterable[Trained],
         gains: Sequence[float],
         factors: Sequence[float],
-        adopt: Callable[[list[Correction]], list[Correction]],
+        adopt: Callable[[list[Correction]], list[Correction]] = list,
         copied: Collection[int] = (),
     ) -> None:
         """Remember the parameters before their average.
@@ -243,6 +247,20 @@ class LocalUpdate:
         due = [c for c in self._corrections if arrived is None or id(c.parameter) in arrived]
         self._corrections = [c for c in self._corrections if arrived is not None and id(c.parameter) not in arrived]
         correct_momenta(due)
+
+
+def correction_factors(optimizer: torch.optim.Optimizer, share: float, peak_rates: list[float]) -> list[float]:
+    """Return for each parameter group the share of the average that is fed back, over the learning rate.
+
+    `peak_rates` holds the highest learning rate of each group so far, and is updated in place.
+    """
+    if not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
+        return [0.0] * len(optimizer.param_groups)
+    rates = [float(group["lr"]) for group in optimizer.param_groups]
+    peaks = peak_rates + rates[len(peak_rates) :]
+    peak_rates[:] = map(max, rates, peaks)
+    divisors = (max(rate, MIN_RATE_PART * peak) for rate, peak in zip(rates, peaks, strict=False))
+    return [share / divisor if divisor else 0.0 for divisor in divisors]
 
 
 def longer_steps(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], factor: float) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from hvd_gossip.algorithms.feedback.local_update import (
     Block,
     LocalUpdate,
     Trained,
+    correction_factors,
     effective_gradients,
     trained_parameters,
 )
@@ -41,9 +42,6 @@ __all__ = ["Block", "Feedback", "Method", "initial_state"]
 MAX_GAP, STEPS_PER_GAP = 7, 48
 """The gaps between measurements are random, so that no period can alias them. Their limit starts at one step, since
 training changes fastest in the beginning, and grows by one after so many steps."""
-MIN_RATE_PART = 0.1
-"""Corrections are divided by at least this part of the highest learning rate so far. Otherwise a rate near zero would
-inflate the momentum, and a warm restart would throw the replicas apart."""
 
 
 class Method(Protocol):
@@ -113,6 +111,7 @@ class Feedback:
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
         mixer: averages the squared gradients. The runner sets it in each step.
         loss: the sum of the magnitudes of the local replicas' losses in this step, if the runner knows it.
+        updated: the parameters that each optimizer has updated in its last step.
     """
 
     mixer: Mixer
@@ -138,6 +137,7 @@ class Feedback:
         self.trained_ids: Collection[int] | None = None
         self.is_coupled = algorithm.chooses_groups or algorithm.capabilities.averages_every_step
         self.loss: Tensor | None = None
+        self.updated: dict[int, list[Trained]] = {}
         self._uses_gain = bool(algorithm.uses_gain)
         self._share = 0.0
         self._shrinkage: Tensor | None = None
@@ -220,7 +220,7 @@ class Feedback:
             self.gains.extend(trained[-1].position + 1)
             # A closure may compute the gradients only within the update.
             stepping = [t for t in trained if t.parameter.grad is not None] or trained
-            factors = self._correction_factors(optimizer, share)
+            factors = correction_factors(optimizer, share, self.state.peak_rates)
             self._update_of(block).prepare_correction(
                 optimizer, stepping, self.gains.values, factors, self.averages.adopt
             )
@@ -292,20 +292,11 @@ class Feedback:
         self.second_moments.after_update(block)
         self.measurements.after_update(block)
         if self.controller:
-            factors = self._correction_factors(optimizer, self._share)
+            factors = correction_factors(optimizer, self._share, self.state.peak_rates)
             corrected = self._stepping if self._share else []
             update.prepare_correction(optimizer, corrected, self.gains.values, factors, self.averages.adopt, copied)
+        self.updated[block] = self._stepping
         self._stepping = []
-
-    def _correction_factors(self, optimizer: torch.optim.Optimizer, share: float) -> list[float]:
-        """Return for each parameter group the share of the average that is fed back, over the learning rate."""
-        if not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
-            return [0.0] * len(optimizer.param_groups)
-        rates = [float(group["lr"]) for group in optimizer.param_groups]
-        peaks = self.state.peak_rates + rates[len(self.state.peak_rates) :]
-        self.state.peak_rates = list(map(max, rates, peaks))
-        divisors = (max(rate, MIN_RATE_PART * peak) for rate, peak in zip(rates, peaks, strict=False))
-        return [share / divisor if divisor else 0.0 for divisor in divisors]
 
     @torch.no_grad()
     def correct_momentum(self, arrived: Collection[int] | None = None) -> None:

@@ -17,6 +17,7 @@ __all__ = [
     "coupled_decay",
     "decay_factor",
     "epsilon",
+    "has_momentum",
     "has_second_moments",
     "has_tested_rule",
     "is_decoupled",
@@ -73,6 +74,13 @@ def normalizes(optimizer: optim.Optimizer) -> bool:
 def is_linear(optimizer: optim.Optimizer) -> bool:
     """Return whether the update of an optimizer is proportional to the gradient."""
     return not normalizes(optimizer) and (isinstance(optimizer, LINEAR) or hasattr(optimizer, "normalizes_gradients"))
+
+
+def has_momentum(optimizer: optim.Optimizer) -> bool:
+    """Return whether any parameter group of an optimizer has a momentum that can be corrected."""
+    if isinstance(optimizer, ADAM):
+        return any(group["betas"][0] > 0 for group in optimizer.param_groups)
+    return isinstance(optimizer, WITH_MOMENTUM) and any(group["momentum"] > 0 for group in optimizer.param_groups)
 
 
 def orthogonalizes(optimizer: optim.Optimizer, parameter: Tensor) -> bool:

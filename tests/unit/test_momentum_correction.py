@@ -154,6 +154,17 @@ def test_a_run_resumes_exactly_after_its_learning_rate_has_fallen(optimizer, gai
         assert torch.equal(train(sim, range(4, 9)), expected)
 
 
+def test_the_survivors_of_a_failure_use_the_share_of_their_new_graph():
+    """Only the share of the complete graph, which is 1, gives all replicas the same momentum."""
+    sim = simulator(uneven=True)
+    train(sim, range(3))
+    sim.keep([0, 2, 5], MatrixMixer(schedule("complete", 3)))
+    for step in range(3):
+        sim.step(batch(step, 3))
+    momenta = [[state["momentum_buffer"] for state in own.state.values()] for own in sim.optimizers.all]
+    torch.testing.assert_close(momenta[1:], [momenta[0]] * 2)
+
+
 def test_the_option_can_be_switched_on_and_off_at_a_checkpoint():
     state = None
     errors = []

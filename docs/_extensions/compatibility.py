@@ -45,6 +45,7 @@ FEATURES = {
     "``op=Sum``": Options(sums=True),
     "``gradient_predivide_factor``": Options(predivides=True),
     "an optimizer with momentum": Options(momentum=0.9),
+    "an optimizer without momentum": Options(lacks_momentum=True),
     "an optimizer from outside ``torch.optim``": Options(is_custom_optimizer=True),
     "``LBFGS``": Options(needs_closure=True),
     "``ZeroRedundancyOptimizer``": Options(is_zero_redundancy=True),
@@ -64,12 +65,12 @@ IN_MATRIX = ("``overlap``", "``compression=fp16``", "``fit_to_link``", "``group_
 REQUIRED = {"periodic_gossip": ":period=2", "periodic_global_average": ":period=2"}
 """Options that have no default."""
 VARIANTS = {
-    "adaptive_groups": "bits=auto",
-    "diloco": "delay=1",
-    "dpsgd": "order=awc",
-    "gradient_tracking": "order=atc",
-    "noloco": "delay=1",
-    "push_sum": "stale=true",
+    "adaptive_groups": ["bits=auto"],
+    "diloco": ["delay=1"],
+    "dpsgd": ["order=awc", "correct_momentum=true"],
+    "gradient_tracking": ["order=atc"],
+    "noloco": ["delay=1"],
+    "push_sum": ["stale=true"],
 }
 """Options that change the row of an algorithm."""
 
@@ -79,8 +80,8 @@ def methods() -> dict[str, Algorithm]:
     found = {}
     for name in sorted(ALGORITHMS):
         found[name] = algorithm(name + REQUIRED.get(name, ""))
-        if name in VARIANTS:
-            variant = f"{name}:{VARIANTS[name]}"
+        for option in VARIANTS.get(name, ()):
+            variant = f"{name}:{option}"
             found[variant] = algorithm(variant)
     return found
 

@@ -130,9 +130,9 @@ class TrainConfig:
     if graph, group_size or fit_to_link is set. auto is gossip, or allreduce with compression int4. A resumed run keeps
     its algorithm. The other choices are dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
     (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
-    delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd, noloco,
-    periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global, and solo (no communication). With
-    Adam, add gain=true to match the step size of allreduce."""
+    delay_by_one, delayed (stale gradients), diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd,
+    noloco, periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global, and solo (no communication).
+    With Adam, add gain=true to match the step size of allreduce."""
     allreduce_backend: str = "horovod"
     """Backend of the allreduce algorithm: horovod, mpi (if Horovod is not installed), nccl or gloo. On GPUs, nccl is
     used instead of Horovod if Horovod was built without NCCL. With compression int4, transport applies instead."""

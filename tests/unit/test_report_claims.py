@@ -56,10 +56,11 @@ def test_nothing_follows_from_an_unknown_or_large_spread(tmp_path, seeds):
     assert [claim.verdict for claim in answers(tmp_path)] == ["inconclusive"] * 3
 
 
-def test_an_unstable_method_outside_the_claims_changes_no_interval(tmp_path):
+@pytest.mark.parametrize("algorithm", ["delayed", "dpsgd:correct_momentum=true"])
+def test_an_unstable_method_outside_the_claims_changes_no_interval(tmp_path, algorithm):
     plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86})
     expected = [claim.effect for claim in answers(tmp_path)]
-    plant(tmp_path, {"ring": 60}, noise=10, algorithm="delayed")
+    plant(tmp_path, {"ring": 60}, noise=10, algorithm=algorithm)
     assert [claim.effect for claim in answers(tmp_path)] == expected
 
 

@@ -84,7 +84,10 @@ def plain_groups(data: ReportData) -> list[Group]:
 
 def is_plain(run: Run) -> bool:
     """Return whether a run is an allreduce without quantization, or D-PSGD on a graph."""
-    return not run.has_four_bits if run.centralized else algorithm(run.config["algorithm"]).name == "dpsgd"
+    if run.centralized:
+        return not run.has_four_bits
+    method = algorithm(run.config["algorithm"])
+    return method.name == "dpsgd" and not method.capabilities.corrects_momentum
 
 
 def scale_claim(data: ReportData, scales: list[list[Group]]) -> Claim | None:

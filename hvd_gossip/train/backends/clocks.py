@@ -25,7 +25,7 @@ def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
     is_later = in_background and can.averages_later
     # Gossip decides in each step whether its average blocks.
     starts_delayed = in_background and sim.requested_algorithm.chooses_groups
-    # Delay-by-one has no other purpose than overlap, so it is timed that way even without the option.
+    # Stale gradients have no other purpose than overlap, so they are timed that way even without the option.
     is_delayed = can.mixes_copy and can.mixes_parameters
     clock = StepClock(
         sim.mixer,

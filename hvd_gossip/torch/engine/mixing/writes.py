@@ -57,7 +57,11 @@ class StateWrites:
         flat.fill_gaps(detector.memory or x)
         self.has_replaced |= self.loaded["has_replaced"]
         # The mean of all replicas may have been saved in place of the replica that this state belongs to.
-        if self.loaded.get("is_of_mean") and (write := detector.find(x)):
+        is_of_mean = self.loaded.get("is_of_mean")
+        if is_of_mean and algorithm.capabilities.delays_average:
+            # The pending average is that same mean, and must not undo what the script has written since loading it.
+            detector.declare(detector.slots)
+        elif is_of_mean and (write := detector.find(x)):
             # A late average belongs to no replica in particular.
             if not algorithm.capabilities.averages_later:
                 algorithm.follow(write._replace(replaces=False), state)

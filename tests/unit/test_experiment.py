@@ -353,8 +353,8 @@ def test_seldom_averages_are_counted_over_whole_periods(tmp_path):
 
 
 def test_ada_without_options_thins_out_within_equal_bytes(tmp_path):
-    """8, 6, 4, 2 are as many vectors as a ring sends in 10 epochs; five epochs would send 8, 6, 4, 4, 2."""
-    assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada"}}, 12, 10) == {"ring": 10, "Ada": 4}
+    """Down to 4 neighbors, 12 replicas form one block and send 1.83 models, where a ring sends 2."""
+    assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada"}}, 12, 20) == {"ring": 20, "Ada": 21}
 
 
 def test_equal_time_is_epochs_by_the_time_of_a_step(tmp_path):

@@ -11,10 +11,11 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import build_controllers
-from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
+from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer, uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
+from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.method_choice import GOSSIP, build_default, choose_default, choose_method, method_to_continue
 from hvd_gossip.algorithms.notices import describe_fallback, warn_of_drift, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
@@ -116,7 +117,9 @@ class Simulator(Runner):
         options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
         self.stack = Stack(model, n)
+        self._graph_progress = GraphProgress(graph, is_first=True, how="set simulator.epoch")
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
+        self._graph_progress.has_own_epochs = False
         # A clock may wrap the mixer later.
         self._own_mixer: Any = self.mixer
         self._four_bits = self.mixer if isinstance(self.mixer, FourBitMixer) else None
@@ -166,6 +169,23 @@ class Simulator(Runner):
         return feedback
 
     @property
+    def epoch(self) -> int:
+        """The epoch of a graph such as "ada". Set it before the first step of each epoch."""
+        return self._epoch
+
+    @epoch.setter
+    def epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+        self._graph_progress.has_own_epochs = True
+
+    def skip_graph_warnings(self) -> None:
+        """Leave it to the caller to warn of a graph that does not change.
+
+        :meta private:
+        """
+        self._graph_progress.is_watching = False
+
+    @property
     def n(self) -> int:
         """The number of replicas."""
         return self.stack.n
@@ -203,6 +223,8 @@ class Simulator(Runner):
             if not self._has_stepped:
                 self._begin_training()
             self.begin_step()
+            if self._graph_progress.is_watching and self.n > 1 and uses_graph(self.algorithm):
+                self._graph_progress.check_step(self._schedule(), self.epoch)
             if not self.algorithm.centralized:
                 self.clip_gradients()
             if self.algorithm.capabilities.uses_gradient:

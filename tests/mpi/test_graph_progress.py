@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from hvd_gossip import graphs, torch as hvd
+from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.graphs import FunctionSchedule
-from hvd_gossip.torch.engine.graph_progress import GraphProgress
 
 pytestmark = pytest.mark.usefixtures("initialized")
 ON_FOUR_RANKS = pytest.mark.ranks(4, reason="fewer ranks have a single lattice, and the imports take long")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
+import torch
 import yaml
 from run_folders import write_run
 
@@ -10,6 +13,7 @@ from hvd_gossip.cli.main import main
 from hvd_gossip.dbench.experiment import Experiment, run_specs
 from hvd_gossip.dbench.report import groups
 from hvd_gossip.graphs.fitted_ada import dense_start
+from hvd_gossip.sim import Simulator
 from hvd_gossip.train import setup
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log
@@ -84,14 +88,41 @@ def test_runs_that_are_added_to_an_experiment_follow_its_rule(tmp_path, stored, 
 
 
 def test_the_budget_of_a_stored_experiment_counts_its_sparse_start(tmp_path):
-    """From 8 neighbors, 8, 6, 4, 2 are as many vectors as a ring sends in 10 epochs."""
+    """12, 10, 10, 8, 6, 4, 4 and 2 neighbors send 20 models, as a ring does in 10 epochs."""
     store(tmp_path / "Ada-n8-s1", "ada:over=4", 4)
     implementations = {"ring": {"graph": "ring"}, "Ada": {"graph": "ada"}}
-    experiment = Experiment(str(tmp_path), implementations, [12], [1], options={"epochs": 10}, equal_bytes=True)
+    experiment = Experiment(str(tmp_path), implementations, [48], [1], options={"epochs": 10}, equal_bytes=True)
     options = run_specs(experiment)[-1].options
-    assert (options["graph"], options["epochs"]) == ("ada:over=4", 4)
+    assert (options["graph"], options["epochs"]) == ("ada:over=8", 8)
 
 
 def test_a_report_takes_dense_starts_at_several_scales_for_one_implementation(tmp_path):
     folders = [write_run(tmp_path / str(n), graph=f"ada:k0={n - 1},over=3", n=n) for n in (8, 16)]
     assert {group.implementation for group in groups.load(folders).groups} == {"dpsgd, ada:k0=dense,over=3"}
+
+
+def simulator_on(graph, n=8):
+    return Simulator(torch.nn.Linear(2, 2), n, partial(torch.optim.SGD, lr=0.1), graph=graph)
+
+
+def take_step(sim):
+    sim.step((torch.zeros(sim.n, 1, 2), torch.zeros(sim.n, 1, dtype=torch.int64)))
+
+
+@pytest.mark.parametrize(
+    ("graph", "message"),
+    [("ada:k0=6,over=3", "has not been given one. Set simulator.epoch"), ("ada", "never changes.*k0=7,over=E")],
+)
+def test_the_simulator_warns_once_if_ada_stays_as_it_is(graph, message):
+    sim = simulator_on(graph)
+    with pytest.warns(UserWarning, match=message):
+        take_step(sim)
+    take_step(sim)
+
+
+def test_the_simulator_follows_the_epochs_that_it_is_given():
+    sim = simulator_on("ada:k0=6,over=3")
+    for epoch in range(3):
+        sim.epoch = epoch
+        take_step(sim)
+    assert sim.traffic.neighbors == 6 + 4 + 2

@@ -159,6 +159,7 @@ class MixerBuilder:
         momentum: that of the optimizer, for warnings about the graph.
 
     Attributes:
+        graph: the graph that mixers are built for now.
         transport: what that has become, for the parameters that it has last been told.
         has_background: whether the mixer can run averages in the background.
         overlaps: whether hooks of the model start these averages, and wait for them.
@@ -205,7 +206,7 @@ class MixerBuilder:
         self.automatic = None
         if is_auto(graph):
             self.automatic = AutomaticGraph(self._ranks, self.method, self._has_groups, self.default)
-        self._graph = self.automatic.name if self.automatic else graph
+        self.graph = self.automatic.name if self.automatic else graph
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
         """Return the ranks that graph and groups are meant for, which may have died since, and the size of groups."""
@@ -213,7 +214,7 @@ class MixerBuilder:
         size = 1 if group_size is None else group_size
         if ranks.recovery and ranks.recovery.losses and isinstance(size, int) and size > 0:
             at_first = ranks.size + sum(len(loss.ranks) for loss in ranks.recovery.losses)
-            if getattr(self._graph, "n", at_first // size if size > 1 else 0) * size == at_first:
+            if getattr(self.graph, "n", at_first // size if size > 1 else 0) * size == at_first:
                 return list(range(at_first)), size
         members = ranks.recovery.numbers if ranks.recovery else list(range(ranks.size))
         return members, 1 if group_size is None else check_group_size(ranks, group_size)
@@ -226,7 +227,7 @@ class MixerBuilder:
         """
         if self.method.asynchronous:
             return self._build_pairwise()
-        return self._surviving(self._build_synchronous(AUTO if has_first_graph and self.default else self._graph))
+        return self._surviving(self._build_synchronous(AUTO if has_first_graph and self.default else self.graph))
 
     def build_for_mean(self) -> RankMixer:
         """Build a plain allreduce, which needs no communicator of its own. It averages the losses of closures."""
@@ -240,7 +241,7 @@ class MixerBuilder:
 
     def schedule(self) -> Schedule:
         """Return the schedule of the current graph, on all ranks together."""
-        return self._prepare(self._graph)[0]
+        return self._prepare(self.graph)[0]
 
     def _build_synchronous(self, requested: str | Topology | Schedule) -> RankMixer:
         if self.method.centralized:
@@ -254,7 +255,7 @@ class MixerBuilder:
         )
 
     def _build_pairwise(self) -> RankMixer:
-        graph, groups = self._prepare(self._graph)
+        graph, groups = self._prepare(self.graph)
         options = self.method.pairing(graph)._asdict() | {"compression": self._compression}
         if self._group_size == 1:
             return PairwiseMixer(self._ranks, graph, **options)
@@ -268,14 +269,14 @@ class MixerBuilder:
         """
         if self.method.centralized:
             raise ValueError(f"set_graph cannot be used with algorithm {self.method.name!r}, which has no graph.")
-        before = self.automatic, self._graph, self.default
+        before = self.automatic, self.graph, self.default
         # A script that chooses graphs gossips, also once it has returned to "auto".
         self.default = self.default and GOSSIP
         self._choose(graph)
         try:
             self._ranks.attempt(lambda: use(self.schedule()))
         except ValueError:
-            self.automatic, self._graph, self.default = before
+            self.automatic, self.graph, self.default = before
             raise
         self.has_changed_graph = True
 
@@ -286,7 +287,7 @@ class MixerBuilder:
         if self.automatic:
             continued = self.automatic.continued
         else:
-            continued = AdaptiveGroups.name if isinstance(self._graph, GroupCycle) else DPSGD.name
+            continued = AdaptiveGroups.name if isinstance(self.graph, GroupCycle) else DPSGD.name
         return build_default(choose_default(self.default, optimizer, continued), self._compression)
 
     def state_dict(self, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
@@ -302,9 +303,9 @@ class MixerBuilder:
 
     def settle(self, step_count: int, optimizer: torch.optim.Optimizer, use: Callable[[Schedule], None]) -> None:
         """Before a step, hand to `use` the graph that loaded states ask for, if that is another one than so far."""
-        if self.automatic and (name := self.automatic.settle(step_count, optimizer)) != self._graph:
+        if self.automatic and (name := self.automatic.settle(step_count, optimizer)) != self.graph:
             self._ranks.attempt(lambda: use(self._prepare(name)[0]))
-            self._graph = name
+            self.graph = name
             self.has_changed_graph = True
 
     def _prepare(self, graph: str | Topology | Schedule) -> tuple[Schedule, list[int]]:

@@ -12,6 +12,7 @@ import torch
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.algorithms.runner import needs_feedback_loop
 from hvd_gossip.algorithms.solo import Solo
@@ -29,7 +30,6 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
-from hvd_gossip.torch.engine.graph_progress import GraphProgress
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
@@ -100,7 +100,7 @@ class OptimizerRunner:
         self.needs_closure = False
         self.warns_of_nan = True
         self._world = resources.world
-        self.graph_progress = GraphProgress(mixers._graph, is_first=self._world.rank == 0)
+        self.graph_progress = GraphProgress(mixers.graph, is_first=self._world.rank == 0)
         self._number: int | None = None
         self._loaded: Mapping[str, Any] | None = None
         self._engines: dict[type[Engine], Engine] = {}

@@ -77,6 +77,8 @@ class SimulatedBackend(Backend):
             seed=config.seed,
             clip_norm=config.optimizer.clip_norm or None,
         )
+        # The trainer has checked the graph against the length of the run.
+        self.sim.skip_graph_warnings()
         self.sim.stack.load_changes([state.attributes] * n)
         if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)

@@ -17,24 +17,32 @@ __all__ = ["GraphProgress"]
 
 Adaptive = AdaSchedule | AdaFeedback
 FAMILIES = (ADA, "ada_feedback")
+SET_EPOCH = "call optimizer.set_epoch(epoch) on all ranks"
 
 
 class GraphProgress:
-    """Knows who tells an optimizer the epoch, and the length of the run that `ada` has been fitted to.
+    """Knows who tells an optimizer or a simulator the epoch, and the length of the run that `ada` has been fitted to.
 
     Args:
         graph: what the user has asked for.
         is_first: whether this rank gives the warnings that are the same on all ranks.
+        how: the words that tell a script how to set the epoch.
 
     Attributes:
-        has_own_epochs: whether the script has called `set_epoch`.
+        has_own_epochs: whether the script has set the epoch.
         has_framework: whether a framework sets the epoch, unless the script does.
         length: the length that `ada` without options has been fitted to, in this job or in a loaded state.
         is_watching: whether a warning may still become due.
     """
 
-    def __init__(self, graph: str | Topology | Schedule, is_first: bool) -> None:
+    def __init__(
+        self,
+        graph: str | Topology | Schedule,
+        is_first: bool,
+        how: str = SET_EPOCH,
+    ) -> None:
         self._is_first = is_first
+        self._how = how
         self.has_own_epochs = False
         self.has_framework = False
         self.follow(graph)
@@ -124,14 +132,14 @@ class GraphProgress:
         if self.has_framework:
             advice = 'In a new run, use graph="ada", which is fitted to the run.'
         else:
-            advice = f"Use {suggested_graph(schedule.n)}, and call optimizer.set_epoch(epoch) before each epoch."
+            advice = f"Use {suggested_graph(schedule.n)}, and {self._how} before each epoch."
         degree = schedule(0, 0).degree
         warn_user(f"graph {schedule.name!r} {problem}, so each replica keeps {degree} neighbors. {advice}")
 
     def _warn_of_missing_epoch(self, schedule: Adaptive) -> None:
         """Warn on this rank, since a script may call `set_epoch` on some ranks only."""
         text = f"graph {schedule.name!r} changes with the epoch, but has not been given one. "
-        text += "Call optimizer.set_epoch(epoch) on all ranks before the first step of each epoch."
+        text += f"{self._how.capitalize()} before the first step of each epoch."
         if self.is_bare_ada:
             text += f" Without options it takes 100 epochs, so use {suggested_graph(schedule.n)}."
         warn_user(text)

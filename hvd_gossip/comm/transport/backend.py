@@ -41,7 +41,7 @@ MIN_SLICE_BYTES = 4 << 10
 """Large cliques have larger pieces, so that the overhead of a message stays small."""
 PIECE_BYTES = 1 << 20
 """Bytes of a piece on a node and with RDMA: its slices are still in cache when they are averaged."""
-LATTICE_PIECES = 32
+LATTICE_PIECES = 64
 """The blocks of a lattice cut a large vector into this many pieces, so that a fast link does not wait for Python."""
 
 
@@ -200,7 +200,9 @@ class Backend(ABC):
             # A piece takes twice the memory of a clique's.
             length = -(-len(vector) // (2 * self.max_pieces))
         else:
-            shortest = max(min(self.piece_bytes, PIECE_BYTES), max(sizes) * MIN_SLICE_BYTES)
+            # Three phases fill the queues of a slow link sooner than a clique's two.
+            shortest = self.piece_bytes // 2 if self.piece_bytes < PIECE_BYTES else PIECE_BYTES
+            shortest = max(shortest, max(sizes) * MIN_SLICE_BYTES)
             nbytes = min(max(shortest, len(vector) * itemsize // LATTICE_PIECES), min(sizes) * self.chunk_bytes)
             length = nbytes // itemsize
         # If all blocks can cut equal slices, their traffic is exactly what `volume` counts.

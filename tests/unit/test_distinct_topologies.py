@@ -59,7 +59,8 @@ def test_a_schedule_without_a_period_is_described_over_32_rounds() -> None:
     schedule = graphs.schedule("ada:k0=10,gamma=1,by=round", 32)
     degrees = [schedule(t).degree for t in range(32)]
     description = describe(schedule)
-    assert (description.in_degree, description.messages_per_step) == (max(degrees), pytest.approx(np.mean(degrees)))
+    messages = [graphs.gossip_cost(schedule(t), 1, graphs.Machine()).messages for t in range(32)]
+    assert (description.in_degree, description.messages_per_step) == (max(degrees), pytest.approx(np.mean(messages)))
     product = np.eye(32)
     for t in range(32):
         product = schedule(t).matrix() @ product

@@ -225,5 +225,6 @@ def test_decentlam_warns_where_it_diverges(graph, momentum, diverges):
         sim = Simulator(build_model(), n, optimizer, loss, graph=graph, algorithm="decentlam")
     assert ["'decentlam' diverges on graph" in str(warning.message) for warning in caught] == [True] * diverges
     for step in range(200):
+        sim.epoch = step // 20
         sim.step(batch(step, n))
     assert (sim.buffers[0].std(dim=0).max() > 1) == diverges

@@ -168,3 +168,11 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
     added = [line for line in waits[1] - waits[0] if not re.match(r"utils/checksums|utils/batches\S* __float__", line)]
     assert waits[0] and not added, added
     assert torch.backends.cudnn.benchmark and matmul == ["high", "high"]
+
+
+@pytest.mark.parametrize("options", [{"algorithm": "delay_by_one"}, METHODS["ring"]], ids=["late", "overlapped"])
+def test_an_epoch_counts_the_average_that_its_last_step_has_started(train, options):
+    records = log.read(train("run", **options) / "metrics.jsonl")
+    blocking = {"algorithm": "local_sgd:period=1"} if "algorithm" in options else {"graph": "ring"}
+    expected = log.read(train("blocking", **blocking) / "metrics.jsonl")
+    assert [record["bytes_per_step"] for record in records] == [record["bytes_per_step"] for record in expected]

@@ -187,6 +187,9 @@ class Engine(ABC):
         """Average within each step from now on, because the hooks of the model are not called."""
         self._mixers.overlaps = False
 
+    def wait_for_averages(self) -> None:
+        """Wait for the averages that past steps have started, so that `traffic` has counted them."""
+
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""
 

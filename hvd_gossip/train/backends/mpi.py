@@ -28,7 +28,7 @@ from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
-from hvd_gossip.train.interruptions import StopCheck
+from hvd_gossip.train.interruptions import Request, StopCheck
 from hvd_gossip.train.norms import NormRecorder, tensor_norms
 from hvd_gossip.train.options import DataConfig
 from hvd_gossip.train.recipe import build_optimizer
@@ -199,6 +199,11 @@ class MPIBackend(Backend):
         """Start this replica's pass over its shard, or go on after so many steps of it."""
         self.optimizer.set_epoch(epoch)
         super().start_epoch(epoch, step)
+
+    def finish_epoch(self) -> Request:
+        """Wait for the last step's average, whose bytes and seconds belong to this epoch."""
+        self.optimizer.gossip.engine.wait_for_averages()
+        return super().finish_epoch()
 
     def start_new_replicas(self, saved: int) -> bool:
         """Let ranks from number `saved` on start with the mean of the others; return whether the size is new."""

@@ -365,6 +365,11 @@ class MixingEngine(Runner, Engine):
         super().stop_overlapping()
         self.pending.guard = None
 
+    def wait_for_averages(self) -> None:
+        self.finish()
+        with self._parameters.following_average():
+            self.pending.wait_all()
+
     def cancel_pending(self) -> None:
         self.finish()
         if self.feedback:

@@ -68,8 +68,7 @@ KERNEL_MODULES = [
 ]
 DECENTRALIZED: dict[str, dict[str, Any]] = {
     "gossip": {"algorithm": "gossip"},
-    "dpsgd, 2 neighbors": {"graph": "ada:k0=2"},
-    "dpsgd, 6 neighbors": {"graph": "ada:k0=6"},
+    "dpsgd on a ring": {"graph": "ring"},
 }
 RANKS = {"mean": 2, "decentralized": 8, "lattice": 1}
 """The exchanges of the mean and of a lattice can pretend any number of peers. The other methods need real ranks."""

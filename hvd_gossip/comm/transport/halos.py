@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 __all__ = ["Halo"]
+
+CACHED_LENGTHS = 64
+"""A model has few lengths of pieces, but `neighbor_allreduce` may be called with ever new ones."""
 
 
 class Patch(NamedTuple):
@@ -75,15 +79,13 @@ class Halo:
         self._place = members.index(rank)
         self._comm = comm
         self._tag = tag
-        self._parcels: dict[tuple[int, int], tuple[Parcel, Parcel]] = {}
+        self._parcels_of = lru_cache(maxsize=CACHED_LENGTHS)(self._plan)
 
     def start(self, backend: Backend, matrix: Tensor, length: int) -> Callable[[], None]:
         """Start the exchange for a piece of this length, and return a function that waits until the matrix is full."""
         # NCCL pays for each call, and gains nothing from short messages.
-        key = length, length * sum(self.margins) if backend.is_nccl else backend.chunk_bytes // matrix.itemsize
-        if key not in self._parcels:
-            self._parcels[key] = self._plan(*key)
-        outgoing, incoming = self._parcels[key]
+        max_length = length * sum(self.margins) if backend.is_nccl else backend.chunk_bytes // matrix.itemsize
+        outgoing, incoming = self._parcels_of(length, max_length)
         sent = matrix.new_empty(sum(outgoing.sizes))
         received = matrix.new_empty(sum(incoming.sizes))
         for patch, place in outgoing.views(matrix, sent):

@@ -153,7 +153,8 @@ def measure(
     compression = COMPRESSION_DTYPES.get(config.compression)
     has_four_bits = compression is INT4
     # The optimizer matters if its second moments are shared. Those of Muon are not, and it needs hidden layers.
-    optimizer = OptimizerConfig(None if config.optimizer.name == "muon" else config.optimizer.name, momentum=0.0)
+    name = None if config.optimizer.name == "muon" else config.optimizer.name
+    optimizer = OptimizerConfig(name, momentum=0.9 if method.capabilities.corrects_momentum else 0.0)
     sim = Simulator(
         nn.Linear(WIDTH, 1, bias=False),
         n,

@@ -330,6 +330,11 @@ def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_square
     assert epochs == pytest.approx({"allreduce": 30, "gossip": 960 / 5.375, "adam": 960 / 9.875}, abs=2)
 
 
+def test_the_momentum_correction_costs_no_bytes(tmp_path):
+    corrected = {"graph": "ring", "algorithm": "dpsgd:correct_momentum=true"}
+    assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "corrected": corrected}, 8, 5) == {"ring": 5, "corrected": 5}
+
+
 def test_equal_bytes_follow_a_graph_that_thins_out(tmp_path):
     """Blocks of six send 2.67, 2.33 and 2.33 models, and then the ring 2: in 9 epochs as many as a ring in 9.7."""
     epochs = epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada:k0=6,gamma=1"}}, 48, 10)

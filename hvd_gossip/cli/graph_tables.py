@@ -17,6 +17,7 @@ from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
 from hvd_gossip.graphs.analysis.methods import DDP, FOUR_BITS, GOSSIP, Method
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
+from hvd_gossip.graphs.fitted_ada import ADA, dense_start
 from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.spec_string import with_option
 from hvd_gossip.utils.tables import terminal_table
@@ -27,6 +28,7 @@ __all__ = [
     "description_json",
     "description_table",
     "method_table",
+    "notes_on_ada",
     "plot_graphs",
     "plot_recommendation",
     "recommendation_json",
@@ -65,12 +67,20 @@ def build_schedules(texts: list[str], n: int, seed: int, weights: str | None) ->
     Raises:
         ValueError: a graph is unknown or does not fit n.
     """
+    notes = notes_on_ada(texts, n)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         if weights is not None:
             texts = [with_option(registry.expand(text), weights=weights) for text in texts]
         schedules = [schedule(text, n, seed) for text in texts]
-    return schedules, list(dict.fromkeys(str(warning.message) for warning in caught))
+    return schedules, [*notes, *dict.fromkeys(str(warning.message) for warning in caught)]
+
+
+def notes_on_ada(texts: list[str], n: int) -> list[str]:
+    """Return a warning if `ada` without options is asked for, since a run fits it to its own length."""
+    if ADA not in texts:
+        return []
+    return [f"this is {ADA} as in a script. train and simulate run {ADA}:k0={dense_start(n)},over=EPOCHS instead."]
 
 
 def description_json(description: Description) -> str:

@@ -131,6 +131,8 @@ def rank_by_step(arguments: Any) -> None:
     result = recommend(
         ranks_per_node=ranks_per_node, links=links, graphs=tuple(arguments.graphs), max_steps=arguments.max_steps, **job
     )
+    for note in graph_tables.notes_on_ada(arguments.graphs, n):
+        print(f"hvd-gossip: warning: {note}", file=sys.stderr)
     methods = rank_methods(Training(machine=Machine(ranks_per_node, **links), **job), arguments.memory_bandwidth)
     if arguments.json:
         print(graph_tables.recommendation_json(methods, result, n, arguments.epsilon, assumptions(arguments)))

@@ -213,3 +213,9 @@ def test_consensus_after_the_simulated_rounds_is_not_called_never(capsys: pytest
 def test_a_pipe_is_refused_as_a_file_of_edges(capsys: pytest.CaptureFixture, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     assert "pipe is not a regular file" in run_refused(capsys, "graph", f"file:{tmp_path / 'pipe'}", "-n", "4")
+
+
+@pytest.mark.parametrize("command", ["graph", "recommend"])
+def test_a_bare_ada_names_the_graph_that_a_run_would_take(capsys, command):
+    _, err = run(capsys, command, "ada", "-n", "10")
+    assert "train and simulate run ada:k0=9,over=EPOCHS" in err

@@ -64,8 +64,8 @@ def ada(
         k_min: the final number of neighbors, at least 2.
         by: whether k decreases with the "epoch" or the "round".
         over: an alternative to gamma. k reaches k_min in the last of this many epochs or rounds, and the default k0 is
-            at least 2 log2(n). Given "ada" without options, the commands, `GossipStrategy` and `GossipTrainer` set it
-            to the length of the run, and k0 to min(n - 1, 112).
+            at least 2 log2(n). Given "ada" without options, `train`, `simulate`, `GossipStrategy` and `GossipTrainer`
+            set it to the length of the run, and k0 to min(n - 1, 112).
         reverse: whether to use the graphs in reverse order, ending with the densest. Requires `over`.
 
     Raises:

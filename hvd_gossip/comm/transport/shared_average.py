@@ -19,7 +19,6 @@ from hvd_gossip.graphs.topologies.lattices import Lattice
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.mixing.kernels.weighted_average import matrix_average, weighted_average
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
@@ -160,6 +159,8 @@ class SharedTransport(Transport):
 
     def row_kernels(self, x: Buffers, results: Buffers, row: Row, lattice: Lattice | None) -> list[Kernel]:
         """Return the pieces of this rank's row."""
+        windows = WindowMeans(lattice, self._rank, 1) if lattice else None
+        sources = (windows.sources if windows else row.sources).tolist()
         kernels = []
         for index, (vector, result) in enumerate(zip(x, results, strict=True)):
             dtype = sent_dtype(vector.dtype, self._compression)
@@ -167,9 +168,6 @@ class SharedTransport(Transport):
             # The compiled functions need no temporaries; others stay in cache piece by piece.
             piece_bytes = self._piece_bytes or (vector.nbytes if weighted.is_compiled(vector) else CHUNK_BYTES)
             length = max(1, piece_bytes // dtype.itemsize)
-            is_compiled = compiled_mean.can_average(as_real(vector), dtype)
-            windows = WindowMeans(lattice, self._rank, 1) if lattice and is_compiled else None
-            sources = (windows.sources if windows else row.sources).tolist()
             terms = [vector if rank == self._rank else self._memory.segments[rank].vectors[index] for rank in sources]
             pieces = zip(*(split(v, length) for v in (result, vector, *terms)), strict=True)
             for i, (out, own, *parts) in enumerate(pieces):

@@ -203,10 +203,10 @@ class MatrixAverage:
         """Return a function that computes `X <- W X` in place, for contiguous real vectors of one length."""
         dtype = sent_dtype(vectors[0].dtype, self._compression)
         graph, compression = self._topology, None if dtype == vectors[0].dtype else dtype
+        if graph.lattice:
+            windows = WindowMeans(graph.lattice, 0, self.size)
+            return windows.prepare(vectors, [vectors[rank] for rank in windows.sources.tolist()], dtype)
         if compiled_mean.can_average(vectors[0], dtype):
-            if graph.lattice:
-                windows = WindowMeans(graph.lattice, 0, self.size)
-                return windows.prepare(vectors, [vectors[rank] for rank in windows.sources.tolist()], dtype)
             if isinstance(graph, Shuffled) and (even := even_rows(graph.base, compression)):
                 # The numbers of the rows stay in each round, and only their terms change.
                 (means, rows), ranks = even, graph.permutation.tolist()

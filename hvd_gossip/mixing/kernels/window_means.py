@@ -21,13 +21,16 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.graphs.topologies.lattices import Lattice
-from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import BLOCK_BYTES, NAMES
 from hvd_gossip.mixing.kernels.segments import GPU_DTYPES, Kernels
 from hvd_gossip.mixing.kernels.updates import lerp, subtract
 
 __all__ = ["WindowMeans"]
+
+PIECE_LENGTH = 1 << 14
+"""Without compiled functions, this many values of each vector are averaged at a time."""
 
 
 class WindowMeans:
@@ -70,17 +73,28 @@ class WindowMeans:
         return results
 
     def prepare(self, outs: Sequence[Tensor], terms: Sequence[Tensor], sent: torch.dtype) -> Callable[[], object]:
-        """Return a function that writes the rows, for vectors that the compiled functions can average.
+        """Return a function that writes the rows, with the bits that an exchange of slices would give.
 
         Args:
             outs: a contiguous vector for each row, which may be one of the terms.
             terms: a vector for each of the `sources`. All vectors have to stay where they are.
             sent: the dtype that the terms count as rounded to.
         """
+        if not compiled_mean.can_average(outs[0], sent):
+            return partial(self._write_by_torch, outs, terms, sent)
         return self._bind(name_in_memory(outs[0].dtype, sent), addresses_of(outs), addresses_of(terms), len(outs[0]))
 
+    def _write_by_torch(self, outs: Sequence[Tensor], terms: Sequence[Tensor], sent: torch.dtype) -> None:
+        dtype = outs[0].dtype
+        owns = terms[self.lattice.before : self.lattice.before + self.rows]
+        for begin in range(0, len(outs[0]), PIECE_LENGTH):
+            at = slice(begin, begin + PIECE_LENGTH)
+            results = self.compute(torch.stack([round_to(term[at], sent) for term in terms]), dtype)
+            for out, own, result in zip(outs, owns, results, strict=True):
+                out[at] = result if sent == dtype else own[at] + result
+
     def mix(self, x: Tensor, sent: torch.dtype) -> None:
-        """Do what `prepare` describes in place, for a matrix with a row for each replica."""
+        """Do what `prepare` describes in place, by the compiled functions, for a matrix with a row for each replica."""
         addresses = row_addresses(x)
         self._bind(name_in_memory(x.dtype, sent), addresses, addresses[self.sources], x.shape[1])()
 

@@ -13,7 +13,7 @@ from pretended_gpu import Streams, strict_groups
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime import stall, world as worlds
 from hvd_gossip.comm.transport import batches, binding, mpi_backend, shared_average
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
@@ -278,23 +278,25 @@ def test_a_rank_that_has_joined_still_owns_its_slice(here, monkeypatch, transpor
 def test_blocks_connect_by_nccl_while_a_rank_has_joined(here, monkeypatch, overlaps):
     graph = f"ada:k0={here.size - 1},by=round,over=3"
 
-    def train_unevenly(device):
-        model = network().to(device)
+    def train_unevenly(model, transport):
         plain = torch.optim.SGD(model.parameters(), lr=0.05)
-        optimizer = hvd.DistributedOptimizer(plain, graph=graph, overlap=model if overlaps else None)
+        overlap = model if overlaps else None
+        optimizer = hvd.DistributedOptimizer(plain, graph=graph, transport=transport, overlap=overlap)
         for step in range(1 if here.rank == 1 else 4):
-            optimizer.zero_grad()
-            squared_output(model, batch(step, here.rank).to(device)).backward()
+            for parameter in model.parameters():
+                parameter.grad = torch.full(parameter.shape, float(here.rank**2 + step))
             optimizer.step()
         hvd.join()
-        return values_of(model).cpu()
+        return values_of(model)
 
-    with pretended_cuda(monkeypatch) as cuda:
-        hvd.init()
-        torch.cuda.set_device(here.rank)
-        result = train_unevenly("cuda")
-        assert cuda.groups[0].collectives
-        check_groups(here, cuda)
-        hvd.shutdown()
     hvd.init()
-    torch.testing.assert_close(result, train_unevenly("cpu"))
+    expected = train_unevenly(network(), "mpi")
+    hvd.shutdown()
+    hvd.init()
+    on_gpu = network()
+    # As on a GPU, the host must not wait inside a background transfer, where it could not ask a rank that has joined.
+    streams = Streams(monkeypatch)
+    with strict_groups(worlds.current(), monkeypatch, streams) as groups, streams.late(own=False, others=True):
+        result = train_unevenly(on_gpu, "nccl")
+    assert groups[0].collectives
+    torch.testing.assert_close(result, expected)

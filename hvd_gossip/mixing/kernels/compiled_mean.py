@@ -17,7 +17,7 @@ from torch import Tensor
 
 from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["CompiledMeans", "can_average", "library", "round_into"]
+__all__ = ["CompiledMeans", "addresses", "can_average", "library", "round_into", "row_addresses"]
 
 NAMES = {torch.float32: "float32", torch.float64: "float64", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 SIXTEEN_BITS = (torch.bfloat16, torch.float16)
@@ -102,9 +102,14 @@ class CompiledMeans:
 
     def compute_rows(self, out: Tensor, x: Tensor) -> None:
         """Do `compute` for the rows of two matrices, which may be many thousands; x is rounded by the compression."""
-        outs, vectors = (t.data_ptr() + np.arange(len(t), dtype=np.intp) * t.stride(0) * t.itemsize for t in (out, x))
+        outs, vectors = map(row_addresses, (out, x))
         function = getattr(library(), f"{'corrections_as' if self._compression else 'means'}_{NAMES[x.dtype]}")
         function(outs.tobytes(), vectors[self._terms].tobytes(), *self._rows, ctypes.c_size_t(x.shape[1]), None)
+
+
+def row_addresses(matrix: Tensor) -> np.ndarray:
+    """Return the address of each row of a matrix."""
+    return matrix.data_ptr() + np.arange(len(matrix), dtype=np.intp) * matrix.stride(0) * matrix.itemsize
 
 
 def addresses(vectors: Sequence[Tensor]) -> bytes:

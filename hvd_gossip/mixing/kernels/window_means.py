@@ -23,7 +23,7 @@ from torch import Tensor
 from hvd_gossip.graphs.topologies.lattices import Lattice
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to
 from hvd_gossip.mixing.kernels import compiled_mean
-from hvd_gossip.mixing.kernels.compiled_mean import BLOCK_BYTES, NAMES
+from hvd_gossip.mixing.kernels.compiled_mean import BLOCK_BYTES, NAMES, addresses, row_addresses
 from hvd_gossip.mixing.kernels.segments import GPU_DTYPES, Kernels
 from hvd_gossip.mixing.kernels.updates import lerp, subtract
 
@@ -66,7 +66,7 @@ class WindowMeans:
         results = terms.new_empty(self.rows, terms.shape[1], dtype=dtype)
         if compiled_mean.can_average(results, terms.dtype):
             name = f"{'window_corrections_as' if is_correction else 'windows'}_{NAMES[terms.dtype]}"
-            self._bind(name, row_addresses(results), row_addresses(terms)[order], terms.shape[1])()
+            self._bind(name, row_addresses(results).tobytes(), row_addresses(terms)[order].tobytes(), terms.shape[1])()
         else:
             vectors = terms.unbind()
             self._compute_by_torch(results, [vectors[index] for index in order.tolist()])
@@ -82,7 +82,7 @@ class WindowMeans:
         """
         if not compiled_mean.can_average(outs[0], sent):
             return partial(self._write_by_torch, outs, terms, sent)
-        return self._bind(name_in_memory(outs[0].dtype, sent), addresses_of(outs), addresses_of(terms), len(outs[0]))
+        return self._bind(name_in_memory(outs[0].dtype, sent), addresses(outs), addresses(terms), len(outs[0]))
 
     def _write_by_torch(self, outs: Sequence[Tensor], terms: Sequence[Tensor], sent: torch.dtype) -> None:
         dtype = outs[0].dtype
@@ -95,15 +95,15 @@ class WindowMeans:
 
     def mix(self, x: Tensor, sent: torch.dtype) -> None:
         """Do what `prepare` describes in place, by the compiled functions, for a matrix with a row for each replica."""
-        addresses = row_addresses(x)
-        self._bind(name_in_memory(x.dtype, sent), addresses, addresses[self.sources], x.shape[1])()
+        rows = row_addresses(x)
+        self._bind(name_in_memory(x.dtype, sent), rows.tobytes(), rows[self.sources].tobytes(), x.shape[1])()
 
-    def _bind(self, name: str, outs: np.ndarray, terms: np.ndarray, length: int) -> Callable[[], object]:
+    def _bind(self, name: str, outs: bytes, terms: bytes, length: int) -> Callable[[], object]:
         function = getattr(compiled_mean.library(), name)
         shape = map(ctypes.c_int64, (self.rows, self.lattice.k, self.lattice.before, self.pivot))
         share = ctypes.c_double(self.lattice.share)
         space = np.empty(self.rows * BLOCK_BYTES // 8).ctypes
-        return partial(function, outs.tobytes(), terms.tobytes(), *shape, share, ctypes.c_size_t(length), space)
+        return partial(function, outs, terms, *shape, share, ctypes.c_size_t(length), space)
 
     def _compute_by_torch(self, results: Tensor, terms: Sequence[Tensor]) -> None:
         k = self.lattice.k
@@ -141,16 +141,6 @@ def running_means(terms: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Tenso
 def name_in_memory(dtype: torch.dtype, sent: torch.dtype) -> str:
     """Return the name of the compiled function for terms that have not been rounded yet."""
     return f"windows_{NAMES[dtype]}" if sent == dtype else f"windows_as_{NAMES[sent]}"
-
-
-def addresses_of(vectors: Sequence[Tensor]) -> np.ndarray:
-    """Return the address of each vector."""
-    return np.array([vector.data_ptr() for vector in vectors], np.intp)
-
-
-def row_addresses(matrix: Tensor) -> np.ndarray:
-    """Return the address of each row of a matrix."""
-    return matrix.data_ptr() + np.arange(len(matrix), dtype=np.intp) * matrix.stride(0) * matrix.itemsize
 
 
 @torch.no_grad()

@@ -237,12 +237,8 @@ def test_progress_is_reported_piece_by_piece(here):
     assert len(set(lengths)) > 5
 
 
-@pytest.mark.parametrize("waits", [0, 3, 6])
-def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeypatch, waits):
-    if here.size < 3:
-        pytest.skip("pairs exchange whole vectors")
-    mixer = NeighborMixer(here, StaticSchedule(complete(here.size)))
-    buffer = mix_once(mixer, torch.zeros(3001)).add_(here.rank)
+def mix_until_failure(monkeypatch, mixer, buffer: torch.Tensor, waits: int) -> None:
+    """Let an average fail after this many of its exchanges."""
     monkeypatch.setattr(MpiBackend, "in_flight", lambda _: 1)
     left = iter(range(waits))
     wait = stall.wait
@@ -256,6 +252,15 @@ def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeyp
     with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="has died"):
         patch.setattr(stall, "wait", failing_wait)
         mixer.mix([buffer])
+
+
+@pytest.mark.parametrize("waits", [0, 3, 6])
+def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeypatch, waits):
+    if here.size < 3:
+        pytest.skip("pairs exchange whole vectors")
+    mixer = NeighborMixer(here, StaticSchedule(complete(here.size)))
+    buffer = mix_once(mixer, torch.zeros(3001)).add_(here.rank)
+    mix_until_failure(monkeypatch, mixer, buffer, waits)
     is_averaged = torch.isclose(buffer, torch.tensor((here.size - 1) / 2))
     assert (is_averaged | (buffer == here.rank)).all()
 

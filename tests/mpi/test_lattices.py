@@ -13,11 +13,10 @@ from pretended_gpu import Streams, strict_groups
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.runtime import stall, world as worlds
+from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import batches, binding, mpi_backend, shared_average
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
-from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.graphs import FunctionSchedule, StaticSchedule, complete, ring, schedule
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.cayley import Circulant
@@ -27,7 +26,7 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.sim import Simulator
 
-from .test_cliques import COMPRESSIONS, IS_COMPILED, mix_once, simulated
+from .test_cliques import COMPRESSIONS, IS_COMPILED, mix_once, mix_until_failure, simulated
 from .test_neighbor import CHUNK, DTYPES, reference, stacked
 
 pytestmark = [
@@ -117,19 +116,7 @@ def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeyp
     values = torch.arange(float(here.size))[:, None].square().repeat(1, 1001)
     mixer = NeighborMixer(here, StaticSchedule(graph))
     buffer = mix_once(mixer, torch.zeros(1001)).add_(values[here.rank])
-    monkeypatch.setattr(MpiBackend, "in_flight", lambda _: 1)
-    left = iter(range(waits))
-    wait = stall.wait
-
-    def failing_wait(done, **options):
-        seconds = wait(done, **options)
-        if next(left, None) is None:
-            raise RuntimeError("a rank has died")
-        return seconds
-
-    with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="has died"):
-        patch.setattr(stall, "wait", failing_wait)
-        mixer.mix([buffer])
+    mix_until_failure(monkeypatch, mixer, buffer, waits)
     is_averaged = torch.isclose(buffer, reference(graph, values, here.rank).float())
     assert (is_averaged | (buffer == values[here.rank])).all()
 

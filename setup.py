@@ -48,6 +48,8 @@ if platform.machine() == "x86_64":
     )
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
 PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
+# Augments a batch of CIFAR-10 in one pass; without a compiler NumPy gives the same images.
+CROPS = Extension("hvd_gossip.tasks._crops", ["hvd_gossip/tasks/crops.c"], extra_compile_args=["-O3"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.
 FLAGS = Extension("hvd_gossip.comm.transport._flags", ["hvd_gossip/comm/transport/flags.c"], optional=True)
 # Pairs of ranks average in shared memory without a common clock; without a compiler they send messages.
@@ -98,6 +100,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, *BLOCK_KERNELS, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, *BLOCK_KERNELS, PERMUTATION, CROPS, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
+from functools import cache, cached_property
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +17,7 @@ from hvd_gossip.tasks.datasets import Augment
 from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import ByteImages, image_task, normalized_bytes
 from hvd_gossip.tasks.pickled_arrays import ArrayUnpickler, PickledArray, as_text
+from hvd_gossip.utils.compiled import load_library
 
 __all__ = ["TRAIN_FILES", "cifar10", "random_crop_and_flip", "read_batch"]
 
@@ -23,7 +26,6 @@ TEST_FILE = "test_batch"
 PLACES = ("cifar-10-batches-py", ".", "*/cifar-10-batches-py")
 PADDING = 4
 """Pixels by which the padded image is larger on each side before it is cropped."""
-MIRRORED_ROW = np.arange(96).reshape(32, 3)[::-1].flatten()
 RECIPE = large_recipe(
     epochs=160,
     batch_size=128,
@@ -86,7 +88,15 @@ def checksum(*sets: ByteImages) -> str:
 
 
 class TrainingImages(ByteImages):
-    """Images that are cropped before they are converted to floats, which moves a quarter of the bytes."""
+    """Images that are cropped and converted to floats in one pass."""
+
+    @cached_property
+    def _levels(self) -> tuple[np.ndarray, np.ndarray]:
+        """The normalized value of each channel and byte, and of the padding in each channel."""
+        black, white = torch.from_numpy(self.values[:, [0, 255]]).split(1, dim=1)
+        # These differ from `values` by rounding, and resumed runs depend on their bits.
+        levels = torch.addcmul(black, torch.arange(256.0, dtype=black.dtype), (white - black) / 255).numpy()
+        return levels, levels[np.arange(3), abs(self.values).argmin(axis=1)]
 
     def fetch_augmented(
         self, indices: list[int], augment: Augment | None, generator: torch.Generator
@@ -95,21 +105,37 @@ class TrainingImages(ByteImages):
         if augment is not random_crop_and_flip or "inputs" in vars(self):
             inputs, labels = self.__getitems__(indices)
             return inputs if augment is None else augment(inputs, generator), labels
-        count = len(indices)
-        tops, lefts, flipped = (moves.numpy() for moves in draw_moves(count, generator))
-        # A row holds all three channels, so every copy below moves 96 consecutive bytes.
+        # This also checks the indices, which the compiled function does not.
+        labels = take_rows(self.labels, indices)
+        rows = np.array(indices, np.int64) % len(self.pixels)
+        moves = draw_moves(len(indices), generator)
+        functions = library()
+        if functions is None or not self.pixels.is_contiguous(memory_format=torch.channels_last):
+            return self._crop_with_numpy(rows, *(move.numpy() for move in moves)), labels
+        inputs = torch.empty(
+            len(indices), 3, 32, 32, dtype=torch.float32, device="cpu", memory_format=torch.channels_last
+        )
+        tensors = (inputs, self.pixels, torch.from_numpy(rows), *moves, *map(torch.from_numpy, self._levels))
+        functions.crop_images(*(ctypes.c_void_p(tensor.data_ptr()) for tensor in tensors), ctypes.c_int64(len(rows)))
+        return inputs, labels
+
+    def _crop_with_numpy(self, rows: np.ndarray, tops: np.ndarray, lefts: np.ndarray, flipped: np.ndarray) -> Tensor:
+        levels, background = self._levels
         side = 32 + 2 * PADDING
-        color = abs(self.values).argmin(axis=1).astype(np.uint8)
-        padded = np.empty((count, side, 3 * side), np.uint8)
-        padded[:] = np.tile(color, (side, side))
-        images = self.pixels.numpy().transpose(0, 2, 3, 1)[indices]
-        padded[:, PADDING:-PADDING, 3 * PADDING : -3 * PADDING] = images.reshape(count, 32, 96)
-        crops = sliding_window_view(padded, (1, 32, 96))[np.arange(count), tops, 3 * lefts, 0]
-        crops[flipped] = crops[flipped].take(MIRRORED_ROW, axis=2, mode="wrap")
-        inputs = torch.from_numpy(crops.astype(np.float32))
-        black, white = torch.from_numpy(np.tile(self.values[:, [0, 255]].T.copy(), 32))
-        torch.addcmul(black, inputs, (white - black) / 255, out=inputs)
-        return inputs.view(count, 32, 32, 3).permute(0, 3, 1, 2), take_rows(self.labels, indices)
+        padded = np.empty((len(rows), 3, side, side), np.float32)
+        padded[:] = background[:, None, None]
+        images = self.pixels.numpy()[rows]
+        for channel, values in enumerate(levels):
+            padded[:, channel, PADDING:-PADDING, PADDING:-PADDING] = values.take(images[:, channel], mode="wrap")
+        crops = sliding_window_view(padded, (32, 32), axis=(2, 3))[np.arange(len(rows)), :, tops, lefts]
+        crops[flipped] = crops[flipped][..., ::-1]
+        return torch.from_numpy(crops).contiguous(memory_format=torch.channels_last)
+
+
+@cache
+def library() -> ctypes.CDLL | None:
+    """Return the compiled function of `crops.c`, or None if it was not built."""
+    return load_library("hvd_gossip.tasks._crops")
 
 
 def read_batches(paths: list[Path]) -> tuple[np.ndarray, np.ndarray]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import pickle
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -221,6 +222,21 @@ def test_cropping_bytes_equals_cropping_floats(folder):
     assert torch.equal(labels, task.labels[[3, 1, 20]])
     torch.testing.assert_close(found[expected != 0], expected[expected != 0])
     assert found[expected == 0].abs().max() <= np.diff(task.train.values).max() / 2
+
+
+def test_the_compiled_crop_equals_that_of_numpy(folder, monkeypatch):
+    module = sys.modules["hvd_gossip.tasks.cifar10"]
+    if module.library() is None:
+        pytest.skip("the package was installed without a compiler")
+    task = load("cifar10", str(folder))
+    indices = [*range(-30, 30)] * 5
+    compiled, _ = fetch_augmented(task.train, indices, task.augment, torch.Generator().manual_seed(1))
+    with pytest.raises(IndexError):
+        fetch_augmented(task.train, [30], task.augment, torch.Generator())
+    monkeypatch.setattr(module, "library", lambda: None)
+    plain, _ = fetch_augmented(task.train, indices, task.augment, torch.Generator().manual_seed(1))
+    assert torch.equal(compiled, plain)
+    assert compiled.stride() == plain.stride()
 
 
 @pytest.mark.parametrize("name", [NAMES[2], NAMES[-1]])

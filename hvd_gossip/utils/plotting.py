@@ -43,8 +43,11 @@ __all__ = [
     "whole_ticks",
 ]
 
-COLORS = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000")
-"""The palette of Okabe and Ito, which color-blind readers can tell apart."""
+COLORS = (
+    "#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000",
+    "#882255", "#999933", "#888888", "#5D3FD3", "#8C510A",
+)  # fmt: skip
+"""The palette of Okabe and Ito, which color-blind readers can tell apart, and five more colors."""
 FORMATS = ("png", "svg", "pdf")
 MARKERS = "osD^vPX"
 LINES = ("-", "--", ":", "-.")
@@ -147,7 +150,8 @@ def draw_curve(axis: Any, index: int, label: str, x: Any, y: Any, band: Any = No
         look: options of matplotlib for the line, in place of the usual ones.
     """
     usual = {"linewidth": 1.7, "marker": MARKERS[index % len(MARKERS)], "markersize": 4, **style(index)}
-    # Colors and markers repeat together, and points without a line have nothing else to be told apart by.
+    # The first curve is usually the baseline, which those that match it must not hide.
+    usual["zorder"] = 2.1 if index == 0 else 2
     usual["fillstyle"] = "none" if index // len(MARKERS) % 2 else "full"
     axis.plot(x, y, label=label, **(usual | look))
     if band is not None:
@@ -193,14 +197,20 @@ def whole_ticks(axis: Any) -> None:
 def legend(figure: Figure, columns: int | None = None) -> None:
     """Add one legend for all plots below them, with each label once, by default in as many columns as fit."""
     handles = labeled(*figure.axes)
+    if not handles:
+        return
     fitting = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
     add_legend(figure, handles, loc="outside lower center", ncols=columns or fitting, frameon=False)
 
 
 def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float = 0.15) -> bytes:
     """Return a figure as the bytes of a file in one of `FORMATS`, with a margin in inches."""
+    from matplotlib import rc_context
+
     file = io.BytesIO()
-    keep_text(figure).savefig(file, dpi=dpi, format=format, bbox_inches="tight", pad_inches=margin)
+    # Publishers reject matplotlib's default, Type 3 fonts. Type 42 is TrueType.
+    with rc_context({"pdf.fonttype": 42}):
+        keep_text(figure).savefig(file, dpi=dpi, format=format, bbox_inches="tight", pad_inches=margin)
     return file.getvalue()
 
 
@@ -223,10 +233,11 @@ def save(figure: Figure, path: Path) -> Path:
 
 
 def labeled(*axes: Any) -> dict[str, Any]:
-    """Return the first curve or set of points with each label."""
+    """Return the first curve or set of points with each label, without the curves that have no points."""
     handles: dict[str, Any] = {}
     for axis in axes:
-        for handle in (*axis.lines, *axis.collections):
+        drawn = (line for line in axis.lines if any(map(math.isfinite, line.get_ydata())))
+        for handle in (*drawn, *axis.collections):
             if not UNLABELED.fullmatch(handle.get_label()):
                 handles.setdefault(handle.get_label(), handle)
     return handles

@@ -1,4 +1,4 @@
-"""Tables: the same rows on a terminal, on a page, and in a CSV file."""
+"""Tables: the same rows on a terminal, on a page, in a paper and in a CSV file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rich.text import Text
 
 from hvd_gossip.utils.terminal import is_terminal, printable
 
-__all__ = ["Rows", "html_table", "print_table", "terminal_table", "write_csv"]
+__all__ = ["Rows", "html_table", "latex_table", "print_table", "terminal_table", "write_csv"]
 
 Rows = list[dict[str, Any]]
 """A table: one dictionary for each row, with the columns as keys."""
@@ -25,6 +25,21 @@ FILE_WIDTH = 180
 """Characters per line where the output goes to a file; the widest table fits."""
 NUMBER = re.compile(r"(over |within )?[-+]?\.?\d[\d,.]*(e[-+]?\d+)?( |$)")
 """The start of a cell with a number, an interval or an amount."""
+LATEX_ESCAPES = str.maketrans(
+    {
+        **{sign: f"\\{sign}" for sign in "&%$#_{}"},
+        "\\": r"\textbackslash{}",
+        "~": r"\textasciitilde{}",
+        "^": r"\textasciicircum{}",
+        "<": r"\textless{}",
+        ">": r"\textgreater{}",
+        "|": r"\textbar{}",
+        # After the end of a row, these two would be read as its options.
+        "[": "{[}",
+        "*": "{*}",
+        "±": r"$\pm$",
+    }
+)
 
 
 def lines(rows: Rows) -> list[list[Any]]:
@@ -127,6 +142,20 @@ def html_table(rows: Rows) -> str:
 
     head = f"<thead>{row('th', headings)}</thead>"
     return "\n".join(["<table>", head, "<tbody>", *(row("td", line) for line in body), "</tbody>", "</table>"])
+
+
+def latex_table(rows: Rows) -> str:
+    """Return rows as a `tabular` environment for LaTeX's package booktabs, with all text escaped."""
+    headings, *body = lines(rows)
+    alignment = "".join("r" if has_numbers([line[place] for line in body]) else "l" for place in range(len(headings)))
+
+    def cell(value: Any) -> str:
+        text = printable(str(value)).translate(LATEX_ESCAPES)
+        return re.sub(r"^-(?=[\d.])", "$-$", text)
+
+    head, *rest = (" & ".join(map(cell, line)) + r" \\" for line in (headings, *body))
+    parts = [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule", head, r"\midrule", *rest, r"\bottomrule"]
+    return "\n".join([*parts, r"\end{tabular}", ""])
 
 
 def has_numbers(cells: list[Any]) -> bool:

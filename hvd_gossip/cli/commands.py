@@ -166,7 +166,7 @@ def dbench(arguments: Any) -> None:
 
 
 def report(arguments: Any) -> None:
-    """Print which implementation reaches the target soonest; plot curves and write the HTML report on request."""
+    """Print the final scores, claims and times of runs; plot curves and write the HTML report on request."""
     check_plot(arguments.plot)
     if arguments.format != "png" and not arguments.out:
         raise ValueError(f"--format {arguments.format} requires --out. Add --out with a folder for the report.")
@@ -180,8 +180,9 @@ def report(arguments: Any) -> None:
         found, notes = modelled_time.on_machine(found, clock)
     # Runs of several tasks, or such as only try rates, have no answer, but a table.
     has_answer = len({run.config["task"] for run in found}) == 1 and not all(map(groups.is_tuning, found))
-    is_asked = arguments.out or arguments.target is not None or arguments.margin
-    data = groups.gather(found, missing + notes, arguments.target, arguments.margin) if has_answer or is_asked else None
+    choices = (arguments.target, arguments.margin, arguments.baseline)
+    is_asked = arguments.out or any(choice is not None for choice in choices)
+    data = groups.gather(found, missing + notes, *choices) if has_answer or is_asked else None
     if data:
         terminal.print_answer(data)
     if not data or all(len(group.runs) == 1 for group in data.groups):

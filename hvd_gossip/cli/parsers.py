@@ -278,9 +278,9 @@ def dbench_parser() -> Parser:
 def report_parser() -> Parser:
     """Return the parser of `report`."""
     parser = Parser(
-        description="Compare runs by time to accuracy in tables, a plot or an HTML report. Simulated runs use modeled "
-        "times. With the clock options, the times of all runs are estimated for the machine they describe, without "
-        "retraining.",
+        description="Compare runs by their final scores and their time to accuracy, in tables, a plot or an HTML "
+        "report. Simulated runs use modeled times. With the clock options, the times of all runs are estimated for the "
+        "machine they describe, without retraining.",
     )
     parser.add_option("runs", nargs="+", type=str, help="run folders, or the folder of an experiment")
     parser.add_option("--plot", type=str, default=None, help="plot the learning curves to this PNG, SVG or PDF file")
@@ -289,9 +289,16 @@ def report_parser() -> Parser:
         type=str,
         default=None,
         help="write report.html to this folder, with tables and plots by implementation, scale and seed, which are "
-        "also saved as CSV and PNG files",
+        "also saved as CSV, LaTeX and PNG files",
     )
     parser.add_option("--format", choices=FORMATS, default="png", help="additional format for the plots in --out")
+    parser.add_option(
+        "--baseline",
+        type=str,
+        default=None,
+        help="name of the implementation that the others are compared with (default: the first allreduce, or else the "
+        "first implementation)",
+    )
     add_target_option(parser)
     parser.add_option(
         "--margin",
@@ -423,7 +430,7 @@ SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "graph": (graph_parser, "show the degree, spectral gap and cost of graphs"),
     "recommend": (recommend_parser, "rank methods for a machine by time to accuracy"),
     "dbench": (dbench_parser, "run an experiment with many training runs"),
-    "report": (report_parser, "compare runs by time to accuracy, with tables and plots"),
+    "report": (report_parser, "compare the scores and times of runs, with tables and plots"),
     "bench": (bench_parser, "benchmark gossip against PyTorch, Horovod and MPI"),
     "doctor": (doctor_parser, "check the MPI and Horovod installation"),
 }

@@ -1,4 +1,4 @@
-"""Differences between implementations: tests over seeds, and the smallest difference that they can see."""
+"""Student's and Welch's tests of given pairs of groups, for scripts. Reports use `seed_noise` instead."""
 
 from __future__ import annotations
 
@@ -12,25 +12,18 @@ import numpy as np
 import scipy.special
 import scipy.stats
 
-from hvd_gossip.dbench.statistics import CONFIDENCE, Interval, holm, mean
+from hvd_gossip.dbench.statistics import CONFIDENCE, POWER, ROUNDING, Interval, holm
 
 __all__ = [
     "POWER",
     "Difference",
     "GroupDifference",
     "MeanTest",
-    "contrast",
     "differences",
-    "equivalences",
     "group_differences",
     "visible_difference",
     "welch",
 ]
-
-POWER = 0.8
-"""Probability with which a difference that counts as visible is found."""
-ROUNDING = 1e-9
-"""Differences that deviate less from one another, relative to the values, are equal."""
 
 Seeds = Mapping[int, float]
 """The final metric of the runs of a group, by their seeds."""
@@ -114,58 +107,6 @@ def differences(pairs: Sequence[tuple[Seeds, Seeds]], confidence: float = CONFID
         )
         for (test, reason), p in zip(tests, corrected, strict=True)
     ]
-
-
-def contrast(groups: Sequence[Seeds], weights: Sequence[float], similar: Sequence[Seeds]) -> Interval:
-    """Return a weighted sum of the means of groups, with Student's confidence interval.
-
-    With at least three common seeds, each of them gives one value of the sum, as in a paired test. Fewer seeds say
-    almost nothing about their own variance, so it is then pooled over similar groups, as in an analysis of variance.
-
-    Args:
-        groups: the final metrics.
-        weights: one for each group.
-        similar: all groups whose variance is assumed to be the same, including `groups`.
-
-    Example:
-        >>> ring, baseline, other = {1: 80.0}, {1: 85.0, 2: 85.2}, {1: 84.0, 2: 84.2}
-        >>> [round(end, 2) for end in contrast([ring, baseline], [1, -1], [ring, baseline, other])]
-        [-5.1, -5.85, -4.35]
-    """
-    common = sorted(set(groups[0]).intersection(*groups))
-    paired = np.array([[group[seed] for group in groups] for seed in common])
-    if len(common) >= 3 and has_spread(paired @ weights, paired):
-        return mean((paired @ weights).tolist())
-    estimate = float(np.dot(weights, [np.mean(list(group.values())) for group in groups]))
-    samples = [np.array(list(group.values())) for group in similar]
-    if not any(has_spread(sample, sample) for sample in samples):
-        return Interval(estimate, math.nan, math.nan)
-    freedom = sum(len(sample) - 1 for sample in samples)
-    variance = sum(len(sample) * sample.var() for sample in samples) / freedom
-    factor = sum(weight**2 / len(group) for weight, group in zip(weights, groups, strict=True))
-    half = float(scipy.special.stdtrit(freedom, (1 + CONFIDENCE) / 2)) * math.sqrt(variance * factor)
-    return Interval(estimate, estimate - half, estimate + half)
-
-
-def equivalences(tests: Sequence[MeanTest], margins: Sequence[float]) -> list[float]:
-    """Return for each difference the probability of one so small if the true one is beyond its margin.
-
-    This is the larger p of two one-sided tests, with Holm's correction for the number of differences. A difference
-    that is not significant may be large; only a small p here shows that it is within the margin.
-
-    Example:
-        >>> (close,) = differences([({1: 95.0, 2: 90.0, 3: 92.1}, {1: 95.1, 2: 90.0, 3: 92.0})])
-        >>> [equivalences([close.test], [margin])[0] < 0.05 for margin in (0.5, 0.1)]
-        [True, False]
-
-    Source: Schuirmann, A Comparison of the Two One-Sided Tests Procedure and the Power Approach for Assessing the
-    Equivalence of Average Bioavailability (1987), doi:10.1007/BF01068419.
-    """
-    chances = [
-        scipy.special.stdtr(test.freedom, (abs(test.interval.estimate) - margin) / test.error) if test.error > 0 else 1
-        for test, margin in zip(tests, margins, strict=True)
-    ]
-    return holm(list(map(float, chances)))
 
 
 def group_differences(groups: Mapping[str, Sequence[float]], confidence: float = CONFIDENCE) -> list[GroupDifference]:

@@ -8,8 +8,8 @@ import io
 import math
 import time
 import warnings
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,9 +19,8 @@ import torch
 from hvd_gossip import tasks
 from hvd_gossip.dbench import budgets, runs
 from hvd_gossip.dbench.compare import format_bytes
-from hvd_gossip.dbench.differences import visible_difference
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, runs_of
-from hvd_gossip.dbench.statistics import CONFIDENCE
+from hvd_gossip.dbench.seed_noise import SeedNoise, planned
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import setup
 from hvd_gossip.train.backends import device, evaluation
@@ -36,6 +35,8 @@ __all__ = ["effort", "total_seconds", "visible_differences"]
 TRIAL_REPLICAS, TRIAL_STEPS, TRIAL_SECONDS = 8, 12, 1.0
 RECORD_BYTES, EPOCH_SECONDS, RUN_SECONDS = 16_000, 0.1, 2.0
 """About what the records of an epoch take on the disk and to be written, and the start of a run."""
+USUAL_DEVIATION = 0.3
+"""Points between seeds that the example of a dry run assumes, until finished runs tell."""
 
 
 class Trial(NamedTuple):
@@ -133,27 +134,27 @@ def visible_differences(experiment: Experiment) -> str:
     """Return a sentence on the smallest difference from the baseline that the report will find with these seeds."""
     counts = {name: len(experiment.grid(name).seeds) for name in experiment.implementations}
     seeds = min((count for count in counts.values() if count > 1), default=1)
-    scales = [n for name, n in experiment.groups if counts[name] > 1]
-    rows = len(scales) - len(set(scales))
-    if seeds < 2 or not rows:
+    implementations = max(Counter(n for _, n in experiment.groups).values())
+    if seeds < 2 or implementations < 2:
         return "at least two implementations and two seeds are needed to detect a difference"
-    factor = visible_difference(1 / math.sqrt(seeds), seeds - 1, (1 - CONFIDENCE) / rows)
+    factor = planned(implementations, seeds).detectable
     text = f"with {seeds} seeds the smallest detectable difference is {factor:.2g} standard deviations between seeds"
     if not (found := deviation_so_far(experiment)):
-        return f"{text}: {factor * 0.5:.2g} points for a standard deviation of 0.5. More seeds lower it quickly."
+        return f"{text}: {factor * USUAL_DEVIATION:.2g} points for a standard deviation of {USUAL_DEVIATION}"
     deviation, unit = found
     return f"{text}: {factor * deviation:.2g} {unit}, estimated from the finished runs"
 
 
 def deviation_so_far(experiment: Experiment) -> tuple[float, str] | None:
-    """Return the median standard deviation of differences between finished runs of the same seed, and its unit."""
-    parent, deviations, unit = Path(experiment.folder).expanduser(), [], ""
-    for n in {n for _, n in experiment.groups}:
-        results = []
-        for name in experiment.implementations:
-            found = [runs.read(folder) for folder in runs_of(parent, name, n) if runs.is_finished(folder)]
-            results.append({r.config["seed"]: r.final_metric() for r in found if not (r.is_validated or r.diverged)})
-            unit = next(("points" if run.in_percent else f"in {run.metric}" for run in found), unit)
-        pairs = ([one[seed] - other[seed] for seed in one.keys() & other] for one, other in combinations(results, 2))
-        deviations += [float(np.std(values, ddof=1)) for values in pairs if len(values) > 1]
-    return (float(np.median(deviations)), unit) if deviations else None
+    """Return the largest standard deviation between seeds that the finished runs of a scale show, and its unit."""
+    parent = Path(experiment.folder).expanduser()
+    results: dict[int, dict[str, dict[int, float]]] = {}
+    unit = ""
+    for name, n in experiment.groups:
+        for run in map(runs.read, filter(runs.is_finished, runs_of(parent, name, n))):
+            if not run.is_validated and not run.diverged and math.isfinite(run.final_metric()):
+                results.setdefault(n, {}).setdefault(name, {})[run.config["seed"]] = run.final_metric()
+                unit = "points" if run.in_percent else f"in {run.metric}"
+    variances = [SeedNoise(of_scale).pooled().value for of_scale in results.values()]
+    known = list(filter(math.isfinite, variances))
+    return (math.sqrt(max(known)), unit) if known else None

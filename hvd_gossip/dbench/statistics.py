@@ -11,9 +11,13 @@ import scipy.stats
 
 from hvd_gossip.compat.aliases import keep_old_names
 
-__all__ = ["CONFIDENCE", "Interval", "correlation", "geometric_mean", "holm", "mean", "tau"]
+__all__ = ["CONFIDENCE", "POWER", "ROUNDING", "Interval", "correlation", "holm", "mean", "tau"]
 
 CONFIDENCE = 0.95
+POWER = 0.8
+"""Probability with which a difference that counts as detectable is found."""
+ROUNDING = 1e-9
+"""Values that differ by less, relative to their size, are equal."""
 RESAMPLES = 10_000
 RESAMPLES_AT_ONCE = 100
 """Resamples whose pairs are in memory at the same time."""
@@ -71,16 +75,6 @@ def mean(values: Sequence[float], confidence: float = CONFIDENCE) -> Interval:
         return Interval(center, math.nan, math.nan)
     half = float(scipy.stats.t.ppf((1 + confidence) / 2, len(v) - 1) * v.std(ddof=1) / math.sqrt(len(v)))
     return Interval(center, center - half, center + half)
-
-
-def geometric_mean(values: Sequence[float]) -> Interval:
-    """Return the mean that suits times, which are compared by ratios, with Student's interval of their logarithms.
-
-    Example:
-        >>> round(geometric_mean([2.0, 8.0]).estimate, 3)
-        4.0
-    """
-    return Interval(*np.exp(mean(np.log(values).tolist())).tolist())
 
 
 def correlation(

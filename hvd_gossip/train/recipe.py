@@ -18,7 +18,7 @@ from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig
 
-__all__ = ["build_optimizer", "factor", "fit", "recipe_of", "scale", "warn_of_limits"]
+__all__ = ["SCALING", "build_optimizer", "factor", "fit", "recipe_of", "scale", "warn_of_limits"]
 
 SCALING: dict[str, Callable[[int], float]] = {
     "linear": float,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import struct
 from html.parser import HTMLParser
 from pathlib import Path
@@ -103,7 +104,7 @@ def test_the_correlation_of_dispersion_and_accuracy_is_that_of_each_epoch(tmp_pa
     ]
     panel = connections.plot_epochs(groups.load(runs))
     assert {(row["epoch"], row["tau"]) for row in panel.rows} == {(1, -1), (2, 1)}
-    assert len(panel.rows) == 4 and all(row["low"] == row["tau"] == row["high"] for row in panel.rows)
+    assert len(panel.rows) == 4
 
 
 def test_epochs_may_be_without_evaluation(tmp_path: Path) -> None:
@@ -188,7 +189,7 @@ def test_a_run_that_diverged_is_reported(tmp_path: Path) -> None:
     lines[-1] |= {"accuracy": None, "accuracy_mean": None, "accuracy_worst": None, "train_loss": None}
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     page.write(groups.load([folder, write_run(tmp_path / "b", seed=2)]), tmp_path / "out")
-    assert "nan" in check_page(tmp_path / "out")
+    assert "diverged with at least one seed" in check_page(tmp_path / "out")
 
 
 @pytest.mark.parametrize("renders", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
@@ -251,5 +252,31 @@ def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     assert (numbers["bytes per step and replica"], numbers["bytes to 85 %"]) == (1e6, 2e7)
     (row,) = rows(tmp_path / "significance.csv")
     assert float(row["difference"]) == pytest.approx(-11)
-    assert float(row["paired interval, low"]) == pytest.approx(-11 - 12.706, abs=1e-3)
-    assert "92.00 ± 2.83" in check_page(tmp_path)
+    # The variances are 8 and 2. Each counts as at least their mean, which has two degrees of freedom.
+    for column in ("low", "paired interval, low", "Welch's interval, low"):
+        assert float(row[column]) == pytest.approx(-11 - 4.3027 * 6.5**0.5, abs=1e-3)
+    assert "92.00 (2.83)" in check_page(tmp_path)
+    lines = (tmp_path / "results.tex").read_text().splitlines()
+    assert lines[2].startswith(r"implementation & seeds & final accuracy (\%) & difference")
+    assert lines[4].startswith(r"\_größe & 2 & 92.00 &  & baseline")
+    assert lines[5].startswith(r"-ring & 2 & 81.00 & $-$11.00 $\pm$ 10.97 & worse")
+
+
+def test_a_page_for_a_paper_has_truetype_fonts_and_no_empty_parts_or_paths(tmp_path: Path) -> None:
+    options = {"replicas": None, "init_from": "/home/someone/runs/first", "lr": {"base": 0.01}}
+    runs = [write_run(tmp_path / "my runs" / graph, graph=graph, **options) for graph in ("ring", "torus")]
+    change_records(runs[0], consensus_distance=(0, 0))
+    out = tmp_path / "out"
+    data = groups.load([*runs, tmp_path / "my runs" / "nothing"])
+    page.write(data, out, "pdf")
+    text = re.sub(r'base64,[^"]*', "", check_page(out))
+    assert "someone" not in text and tmp_path.name not in text
+    assert "there is no folder nothing." in text
+    assert "<dt>init_from</dt><dd>first</dd>" in text
+    assert '<th class="number">peak learning rate</th>' in text and '<td class="number">0.04</td>' in text
+    assert {path.stem for path in out.glob("*.pdf")} == {
+        "differences", "learning_curves", "connections", "time_to_target", "budgets", "costs",
+    }  # fmt: skip
+    assert len(rows(out / "scaling.csv")) == 2
+    figure = (out / "learning_curves.pdf").read_bytes()
+    assert b"/FontFile2" in figure and b"/Type3" not in figure

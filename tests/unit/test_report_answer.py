@@ -4,11 +4,11 @@ import json
 import re
 
 import pytest
-from run_folders import change_records, write_run
+from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import compare, execute, runs
-from hvd_gossip.dbench.report import groups, page, significance, summary, time_to_target
+from hvd_gossip.dbench.report import final_scores, groups, page, time_to_target
 from hvd_gossip.utils.tables import html_table
 
 
@@ -24,14 +24,14 @@ def study(folder, seconds):
 @pytest.mark.parametrize("times", [((1, 2, 3), (1.2, 1.9, 3.1)), ((2, 2), (2, 2)), ((1,), (2,))])
 def test_a_tie_has_no_winner(tmp_path, times):
     answer = study(tmp_path, dict(zip(("ring", "torus"), times, strict=True)))
-    assert answer.startswith(
-        "With 4 replicas, there is no clear difference in the time to accuracy 85 % (the target of the task). "
+    assert answer.endswith(
+        "cannot separate 'dpsgd, ring' and 'dpsgd, torus' in the time to accuracy 85 % (the target of the task)."
     )
     assert "soonest" not in answer
 
 
 def test_a_tie_counts_the_seeds_of_all_its_members(tmp_path):
-    assert ". 1 to 3 seeds cannot separate " in study(tmp_path, {"ring": (1, 2, 3), "torus": (2,)})
+    assert ", 1 to 3 seeds cannot separate " in study(tmp_path, {"ring": (1, 2, 3), "torus": (2,)})
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_a_single_seed_that_ends_far_behind_is_not_tied(tmp_path, capsys, metric
     main(["recommend", "--runs", str(tmp_path)])
     answer, methods = capsys.readouterr().out.split("no clear winner")
     assert ", although 'dpsgd, torus' missed the target. " in answer
-    assert "Clearly behind and missed the target: 'dpsgd, ring'." in answer
+    assert "Missed the target: 'dpsgd, ring'." in answer
     assert "--graph torus" in methods and "--graph ring" not in methods
 
 
@@ -56,36 +56,70 @@ def test_a_tie_names_a_member_that_missed_the_target_with_one_seed(tmp_path):
     assert ", although 'dpsgd, ring' missed the target with at least one seed." in answer
 
 
-@pytest.mark.parametrize("seeds", [2, 3])
-def test_the_table_warns_that_its_test_is_weak_with_two_seeds(tmp_path, capsys, seeds):
-    for graph in ("complete", "ring"):
-        for seed in range(seeds):
-            write_run(tmp_path / f"{graph}{seed}", (0.9 - 0.001 * seed * len(graph),), None, graph=graph, seed=seed)
-    data = groups.load([tmp_path])
-    text = significance.explanation(data, significance.table(data))
-    assert ("misses even large differences" in text) == (seeds == 2)
-    main(["report", str(tmp_path)])
-    assert ("misses even large differences" in capsys.readouterr().out) == (seeds == 2)
+def plant(folder, finals, metric="accuracy", **options):
+    """Write runs with their final metrics by graph and seed, and return the data of their report."""
+    for graph, by_seed in finals.items():
+        method = {"algorithm": graph} if graph == "allreduce" else {"graph": graph}
+        for seed, final in enumerate(by_seed):
+            write_run(folder / f"{graph}{seed}", (final,), None, metric, seed=seed, **method, **options)
+    return groups.load([folder])
 
 
 def test_unfinished_runs_that_are_far_behind_are_not_tied(tmp_path):
-    for graph, finals in {"complete": (0.9, 0.91), "ring": (0.6, 0.61)}.items():
-        for seed, final in enumerate(finals):
-            write_run(tmp_path / f"{graph}{seed}", (final,), None, epochs=5, graph=graph, seed=seed)
-    assert "soonest" in time_to_target.sentences(groups.load([tmp_path]))[0]
+    data = plant(tmp_path, {"complete": (0.9, 0.91), "ring": (0.6, 0.61)}, epochs=5)
+    assert "Not finished: 'dpsgd, ring'" in time_to_target.sentences(data)[0]
 
 
-def test_the_variance_is_not_pooled_over_another_workload(tmp_path):
-    for graph, finals in {"complete": (0.9, 0.91), "ring": [0.8]}.items():
-        for seed, final in enumerate(finals):
-            write_run(tmp_path / f"{graph}{seed}", (final,), None, graph=graph, seed=seed)
-    for seed, final in enumerate((0.2, 0.7)):
-        write_run(tmp_path / f"longer{seed}", (0.1, final), None, graph="torus", seed=seed)
-    complete, ring, torus = sorted(groups.load([tmp_path]).groups, key=lambda group: group.implementation)
-    difference = groups.weighted_sum([complete, ring], [1, -1], [complete, ring, torus])
-    # Student's t with one degree of freedom is 12.706, and the two seeds have a variance of 0.5.
-    half_width = 12.706 * (0.5 * (1 / 2 + 1)) ** 0.5
-    assert difference == pytest.approx((10.5, 10.5 - half_width, 10.5 + half_width), abs=1e-3)
+def test_the_report_opens_with_the_best_score_and_the_clear_differences(tmp_path):
+    data = plant(tmp_path, {"allreduce": (0.9, 0.902), "torus": (0.899, 0.901), "ring": (0.72, 0.722)})
+    assert final_scores.sentences(data) == [
+        "With 4 replicas, allreduce (horovod) has the best final accuracy, 90.10 %, but the seeds cannot separate it "
+        "from 'dpsgd, torus'. Clearly worse than allreduce (horovod), by 18.00 points: 'dpsgd, ring'. All take 10 "
+        "steps. They share one learning rate, and the records show no tuning."
+    ]
+    assert [(row["difference"], row["verdict"]) for row in final_scores.table(data)] == [
+        ("", "baseline"),
+        ("-0.10 ± 0.59", "inconclusive"),
+        ("-18.00 ± 0.59", "worse"),
+    ]
+
+
+def test_a_lower_perplexity_is_better(tmp_path):
+    data = plant(tmp_path, {"allreduce": (30, 30.2), "ring": (20, 20.2)}, "perplexity")
+    (text,) = final_scores.sentences(data)
+    assert "'dpsgd, ring' has the best final perplexity, 20.1, and is clearly ahead of all others" in text
+    assert "Clearly better than allreduce (horovod), by 10: 'dpsgd, ring'." in text
+
+
+@pytest.mark.parametrize(
+    ("unstable", "verdict"),
+    [((0.33, 0.36), "worse"), ((0.31, 0.34, 0.38), "worse"), ((0.15, 0.53), "inconclusive, but worse with every seed")],
+)
+def test_a_method_that_ends_fifty_points_behind_is_called_worse(tmp_path, unstable, verdict):
+    steady = {"allreduce": (0.85, 0.853), "torus": (0.83, 0.834), "star": (0.8, 0.803)}
+    rows = final_scores.table(plant(tmp_path, steady | {"ring": unstable}))
+    assert [row["verdict"] for row in rows[2:]] == ["worse", verdict]
+
+
+def test_the_baseline_can_be_chosen(tmp_path, capsys):
+    plant(tmp_path, {"allreduce": (0.9, 0.902), "ring": (0.72, 0.722)})
+    main(["report", str(tmp_path), "--baseline", "dpsgd, ring"])
+    assert "Clearly better than 'dpsgd, ring', by 18.00 points: allreduce (horovod)." in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        main(["report", str(tmp_path), "--baseline", "torus"])
+    assert "--baseline must be one of 'allreduce (horovod)', 'dpsgd, ring', but got 'torus'" in capsys.readouterr().err
+
+
+def test_a_verdict_names_what_else_differs_and_what_was_tuned(tmp_path):
+    folder = write_experiment(tmp_path / "runs")
+    for rate in (0.1, 0.2):
+        write_run(folder / f"Ada-n4-s1-lr{rate}-tuning", lr={"base": rate}, data={"validation": 0.1})
+    write_run(folder / "Ada-n4-s1-lr0.1", lr={"base": 0.1}, data={"batch_size": 8})
+    write_run(folder / "D_ring-n4-s1", (0.5,), lr={"base": 0.1}, data={"batch_size": 32}, model="mlp")
+    assert final_scores.sentences(groups.load([folder]))[0].endswith(
+        "With one seed each, any difference may be due to chance. These runs also differ in steps (10 to 20), batch "
+        "size (8 to 32) and model. The learning rate was tuned on validation data only for Ada."
+    )
 
 
 def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
@@ -100,28 +134,12 @@ def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
 def test_a_clear_lead_has_one(tmp_path):
     answer = study(tmp_path, {"ring": (5, 10.1, 15), "torus": (1, 2, 3.01)})
     assert answer.startswith("With 4 replicas, 'dpsgd, torus' reaches accuracy 85 % (the target of the task) soonest")
-    assert answer.endswith("Significantly slower: 'dpsgd, ring'.")
+    assert answer.endswith("Clearly slower: 'dpsgd, ring'.")
 
 
 def test_the_answer_stays_short_with_many_implementations(tmp_path):
     answer = study(tmp_path, {f"ring_lattice:k={k}": (1, 2) for k in range(2, 20, 2)})
-    assert answer.endswith("2 seeds cannot separate 9 implementations.")
-
-
-@pytest.mark.parametrize(
-    ("metric", "finals", "text"),
-    [
-        ("perplexity", (25, 36), "too few seeds"),
-        ("perplexity", (29, 30, 31), "27.52 to 32.48"),
-        ("accuracy", (0.9778, 0.9778), "all seeds equal"),
-        ("accuracy", (0.97779, 0.9778, 0.97781), "97.778 to 97.782"),
-        ("accuracy", (0.9,), ""),
-    ],
-)
-def test_an_interval_is_shown_only_if_it_means_something(tmp_path, metric, finals, text):
-    for seed, final in enumerate(finals):
-        write_run(tmp_path / str(seed), (final,), None, metric, seed=seed)
-    assert summary.ranking(groups.load([tmp_path]))[0]["95 % interval"] == text
+    assert "2 seeds cannot separate 9 implementations in the time" in answer
 
 
 def test_several_tasks_are_named_with_their_metrics(tmp_path):
@@ -158,6 +176,7 @@ def test_numbers_are_aligned_to_the_right():
 @pytest.mark.slow
 def test_the_page_shows_progress_and_links_every_section(tmp_path, capsys):
     main(["report", str(write_run(tmp_path / "run", replicas=None)), "--out", str(tmp_path / "out")])
-    assert len(re.findall(r"^plot \d+/\d+: ", capsys.readouterr().err, re.MULTILINE)) == len(page.PLOTS)
+    plots = len(list(tmp_path.glob("out/*.png")))
+    assert len(re.findall(r"^plot \d+/\d+: ", capsys.readouterr().err, re.MULTILINE)) == plots
     text = (tmp_path / "out" / page.PAGE).read_text()
     assert ["contents", *re.findall(r'href="#(\w+)"', text)] == re.findall(r'<h2(?: id="(\w+)")?', text)

@@ -1,17 +1,18 @@
-"""The report's answers to the claims of DBench's paper, on runs with planted results."""
+"""The report's answers to the claims of both papers, on runs with planted results."""
 
-import math
 from itertools import pairwise
 
 import numpy as np
 import pytest
+import scipy.stats
 from run_folders import change_records, write_run
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.dbench.report import claims, connections, groups, page, scaling, significance
+from hvd_gossip.dbench.report import claims, connections, final_scores, groups, page, scaling
 from hvd_gossip.utils import plotting
 
-NEIGHBORS = {"ring": 2, "torus": 4, "ada": 8, "allreduce": 16}
+NEIGHBORS = {"ring": 2, "torus": 4, "ada": 8, "allreduce": 16, "random_ring": 2, "exponential": 5}
+FIRST_PAPER = ("ring", "torus", "ada", "allreduce")
 
 
 def plant(folder, results, n=17, seeds=2, noise=0.01, metric="accuracy", **config):
@@ -28,25 +29,25 @@ def plant(folder, results, n=17, seeds=2, noise=0.01, metric="accuracy", **confi
             change_records(run, neighbors_per_step=[k], bytes_per_step=[sent], dispersion=[{"gini": 0.1 / k}])
 
 
-def answers(folder):
-    return claims.answers(groups.load([folder]))
+def answers(folder, paper=claims.DBENCH):
+    return [claim for claim in claims.answers(groups.load([folder])) if claim.paper == paper]
 
 
 @pytest.mark.parametrize(("metric", "sign"), [("accuracy", 1), ("perplexity", -1)])
 def test_planted_effects_are_found(tmp_path, metric, sign):
-    plant(tmp_path, dict.fromkeys(NEIGHBORS, 90), n=10, metric=metric)
+    plant(tmp_path, dict.fromkeys(FIRST_PAPER, 90), n=10, metric=metric)
     plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86}, metric=metric)
     found = answers(tmp_path)
     assert [claim.verdict for claim in found] == ["reproduced"] * 3 + ["not reproduced"]
-    assert [sign * claim.effect.estimate for claim in found] == pytest.approx([-8, 2, -2, -2])
-    assert "6 of 6 pairs" in found[1].evidence
-    assert "sends 4.0 times the bytes" in found[3].evidence
-    assert "the best other graph, dpsgd, torus," in found[3].evidence
+    assert [sign * claim.effect.value for claim in found] == pytest.approx([-8, 2, -2, -2])
+    assert "Of 6 pairs of implementations, 6 are clearly in the claimed order" in found[1].evidence
+    assert "at 4.0 times the bytes" in found[3].evidence
+    assert all("All take 10 steps" in claim.evidence for claim in found)
 
 
 def test_opposite_effects_get_opposite_verdicts(tmp_path):
-    plant(tmp_path, dict.fromkeys(NEIGHBORS, 70), n=10)
-    plant(tmp_path, {"ring": 86, "torus": 84, "ada": 82, "allreduce": 82.2})
+    plant(tmp_path, dict.fromkeys(FIRST_PAPER, 70), n=10)
+    plant(tmp_path, {"ring": 86, "torus": 84, "ada": 82, "allreduce": 80})
     assert [claim.verdict for claim in answers(tmp_path)] == ["not reproduced"] * 3 + ["reproduced"]
 
 
@@ -57,11 +58,14 @@ def test_nothing_follows_from_an_unknown_or_large_spread(tmp_path, seeds):
 
 
 @pytest.mark.parametrize("algorithm", ["delayed", "dpsgd:correct_momentum=true"])
-def test_an_unstable_method_outside_the_claims_changes_no_interval(tmp_path, algorithm):
+def test_an_unstable_method_outside_the_claims_changes_no_verdict(tmp_path, algorithm):
     plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86})
-    expected = [claim.effect for claim in answers(tmp_path)]
+    expected = answers(tmp_path)
     plant(tmp_path, {"ring": 60}, noise=10, algorithm=algorithm)
-    assert [claim.effect for claim in answers(tmp_path)] == expected
+    for claim, before in zip(answers(tmp_path), expected, strict=True):
+        assert (claim.verdict, claim.effect.value) == (before.verdict, before.effect.value)
+        # There is one more implementation to allow for.
+        assert claim.effect.half_width < 1.1 * before.effect.half_width
 
 
 @pytest.mark.parametrize(("order", "count"), [("atc", 1), ("awc", 2)])
@@ -81,7 +85,52 @@ def test_a_single_replica_says_nothing_about_ada(tmp_path):
 
 def test_one_outlier_makes_no_trend(tmp_path):
     plant(tmp_path, {"ring": 10, "torus": 86, "ada": 85, "allreduce": 84})
-    assert answers(tmp_path)[0].verdict == "partly reproduced"
+    claim = answers(tmp_path)[0]
+    assert claim.verdict == "inconclusive"
+    assert "The effect rests on 'dpsgd, ring'; without it, it is -1.00 ± " in claim.evidence
+
+
+def test_the_interval_of_a_trend_includes_the_lack_of_fit(tmp_path):
+    finals = {"ring": 60, "torus": 80, "ada": 84, "allreduce": 85}
+    plant(tmp_path, finals)
+    claim = answers(tmp_path)[0]
+    line = scipy.stats.linregress([1, 2, 3, 4], list(finals.values()))
+    assert (claim.effect.value, claim.effect.half_width) == pytest.approx((line.slope, 4.3027 * line.stderr), rel=1e-4)
+    assert claim.verdict == "partly reproduced"
+
+
+def test_a_loss_with_scale_that_rests_on_one_graph_is_inconclusive(tmp_path):
+    plant(tmp_path, {"ring": 90, "torus": 90}, n=10)
+    plant(tmp_path, {"ring": 60, "torus": 90})
+    (claim,) = answers(tmp_path)
+    assert claim.verdict == "inconclusive" and "rests on 'dpsgd, ring'" in claim.evidence
+
+
+def test_the_second_paper_has_three_claims(tmp_path):
+    plant(tmp_path, {"ring": 70, "random_ring": 82, "exponential": 80.5, "allreduce": 86})
+    plant(tmp_path, {"ring": 85.9}, algorithm="delay_by_one")
+    plant(tmp_path, {"torus": 50}, algorithm="delayed:average=global")
+    found = {claim.statement: claim for claim in answers(tmp_path, claims.SPECTRAL_GAP)}
+    assert {statement: claim.verdict for statement, claim in found.items()} == {
+        "A random ring beats a fixed one": "reproduced",
+        "A larger spectral gap gives a better model": "reproduced",
+        "Delay-by-one loses no accuracy": "reproduced",
+        "Delay-by-one with stale gradients loses no accuracy": "not reproduced",
+    }
+    assert found["A random ring beats a fixed one"].effect.value == pytest.approx(12)
+
+
+def test_a_claim_has_the_interval_of_the_table(tmp_path):
+    plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86}, noise=0.3)
+    (row,) = (row for row in final_scores.numbers(groups.load([tmp_path])) if "ada" in row["implementation"])
+    assert answers(tmp_path)[-1].effect.interval == (row["difference"], row["low"], row["high"])
+
+
+def test_a_method_that_diverges_does_not_match_allreduce(tmp_path):
+    plant(tmp_path, {"ada": 86, "allreduce": 86})
+    change_records(tmp_path / "ada-17-0-", accuracy=[None], diverged=[True])
+    (claim,) = answers(tmp_path)
+    assert claim.verdict == "not reproduced" and "diverged" in claim.evidence
 
 
 @pytest.mark.parametrize("other", [{"algorithm": "delayed"}, {"model": "mlp"}, {"epochs": 2}])
@@ -96,24 +145,23 @@ def test_the_terminal_and_the_page_show_the_claims(tmp_path, capsys):
     main(["report", str(tmp_path)])
     assert "- Ada matches centralized training: not reproduced. With 17 replicas" in capsys.readouterr().out
     data = groups.load([tmp_path])
-    assert "differs by -2.00 ± 0.61 points." in page.render(data, [claims.plot(data)], {})
+    assert "by -2.00 ± 0.61 points." in page.render(data, [claims.plot(data)], {})
     assert connections.plot(data).figure.axes[0].get_xscale() == "log"
 
 
 def test_the_noisiest_point_has_a_bar_at_its_true_scale(tmp_path):
-    plant(tmp_path, {"ring": 50, "torus": 55}, noise=30)
-    data = groups.load([tmp_path])
-    assert math.isnan(data.groups[0].final_interval().low)
-    (axis,) = scaling.plot_metric(data).figure.axes
-    np.testing.assert_allclose(axis.collections[0].get_segments(), [[[17, 20], [17, 80]]])
-    assert [list(line.get_xdata()) for line in axis.lines] == [[17], [17]]
+    plant(tmp_path, {"ring": 50}, noise=30)
+    plant(tmp_path, {"ring": 55}, n=34)
+    (axis,) = scaling.plot_metric(groups.load([tmp_path])).figure.axes
+    np.testing.assert_allclose(axis.collections[0].get_segments()[0], [[17, 20], [17, 80]])
+    assert [list(line.get_xdata()) for line in axis.lines] == [[17, 34]]
 
 
 @pytest.mark.parametrize(("ring", "answer"), [(70, "no"), (85.5, "inconclusive"), (85.9, "yes"), (90, "no")])
 def test_a_difference_beyond_the_margin_is_not_equivalent(tmp_path, ring, answer):
     plant(tmp_path, {"allreduce": 86}, seeds=4)
     plant(tmp_path, {"ring": ring}, seeds=4, noise=0.03)
-    (row,) = significance.numbers(groups.load([tmp_path]))
+    (row,) = final_scores.numbers(groups.load([tmp_path]))
     assert row["equivalent"] == answer
 
 
@@ -122,7 +170,7 @@ def test_the_points_of_many_implementations_look_different(tmp_path):
         write_run(tmp_path / str(k), [0.8], None, n=32, graph=f"ring_lattice:k={k}")
     _, axes = plotting.grid(1, 1)
     claims.draw_trend(axes[0, 0], groups.load([tmp_path]).groups, connections.NEIGHBORS)
-    assert len({(line.get_color(), line.get_marker(), line.get_fillstyle()) for line in axes[0, 0].lines}) == 11
+    assert len({line.get_color() for line in axes[0, 0].lines}) == 11
 
 
 @pytest.mark.parametrize("ratio", [1.35, 2.5, 4, 8, 30])

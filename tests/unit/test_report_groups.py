@@ -12,7 +12,7 @@ from rich.console import Console
 from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.dbench import compare
-from hvd_gossip.dbench.report import connections, curves, groups, significance, summary, time_to_target
+from hvd_gossip.dbench.report import connections, curves, final_scores, groups, summary, time_to_target
 from hvd_gossip.dbench.runs import read
 from hvd_gossip.graphs import complete, ring_lattice, spectral_gap
 
@@ -53,7 +53,8 @@ def test_unfinished_runs_are_marked_and_not_compared(tmp_path: Path) -> None:
     runs += [write_run(tmp_path / f"r{seed}", values=(0.5,) * seed, seed=seed, epochs=2) for seed in (1, 2)]
     data = groups.load(runs)
     assert {row["seeds"] for row in summary.table(data)} == {"2", "2 (1 unfinished)"}
-    assert significance.table(data) == []
+    assert final_scores.numbers(data) == []
+    assert final_scores.sentences(data)[0].endswith("Not finished, and not compared: 'dpsgd, ring'.")
 
 
 def test_the_gap_is_that_of_the_graph_used(tmp_path: Path) -> None:
@@ -75,7 +76,7 @@ def test_a_falling_metric_reaches_its_target_from_above(tmp_path: Path) -> None:
     runs.append(write_run(tmp_path / "s3", values=(90.0, 60.0), metric="perplexity", target=50, seed=3))
     (line,) = summary.table(groups.gather(list(map(read, runs)), target=50))
     assert line["epochs to 50"] == "2 (2 of 3 seeds)"
-    assert line["perplexity, averaged model"] == "46.67 ± 11.55"
+    assert line["perplexity, averaged model"] == "46.67 (11.55)"
 
 
 def test_the_answer_and_the_summary_have_the_same_target(tmp_path: Path) -> None:
@@ -125,7 +126,6 @@ def test_other_implementations_are_named_by_the_options_that_differ(tmp_path: Pa
 
 
 def test_significant_differences_are_marked(tmp_path: Path) -> None:
-    """In pairs of one seed; the text says what so few seeds do not show."""
     accuracies = {
         "allreduce": (0.90, 0.94, 0.91, 0.92),
         "ring": (0.80, 0.841, 0.81, 0.821),
@@ -138,14 +138,11 @@ def test_significant_differences_are_marked(tmp_path: Path) -> None:
         for options in [{"algorithm": name} if name == "allreduce" else {"graph": name}]
     ]
     data = groups.load(runs)
-    ring, torus = differences = significance.table(data)
-    assert [row["implementation"] for row in differences] == ["dpsgd, ring", "dpsgd, torus"]
-    assert (ring["difference"], ring["significant"], ring["test"]) == ("-9.95", "yes", "paired")
-    assert (torus["difference"], torus["significant"]) == ("+0.00", "no")
-    text = significance.explanation(data, differences)
-    assert "Difference from allreduce (horovod)" in text
-    visible = [float(row["visible from"]) for row in differences]
-    assert f"With 4 seeds a difference below {min(visible):g} (for some implementations {max(visible):g})" in text
+    ring, torus = final_scores.numbers(data)
+    assert (ring["implementation"], ring["significant"], ring["test"]) == ("dpsgd, ring", "yes", "paired")
+    assert (torus["implementation"], torus["significant"]) == ("dpsgd, torus", "no")
+    assert (ring["difference"], torus["difference"]) == pytest.approx((-9.95, 0))
+    assert "Differences are from allreduce (horovod)" in final_scores.explanation(data)
 
 
 def test_nothing_to_report_and_several_tasks_are_refused(tmp_path: Path) -> None:

@@ -13,10 +13,10 @@ from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import experiment_file, modelled_time, runs
-from hvd_gossip.dbench.differences import differences, equivalences
 from hvd_gossip.dbench.experiment import run_specs, to_arguments
-from hvd_gossip.dbench.report import connections, groups, significance, time_to_target
+from hvd_gossip.dbench.report import connections, final_scores, groups, time_to_target
 from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.train.config import nested
 from hvd_gossip.train.options import TrainConfig
 
@@ -103,7 +103,7 @@ def plant(tmp_path, **budget):
 )
 def test_planted_studies_give_the_known_order(tmp_path, equal, order):
     data = groups.load([plant(tmp_path, **{f"equal_{equal}": True})])
-    rows = significance.numbers(data)
+    rows = final_scores.numbers(data)
     assert {(row["held equal"], row["significant"]) for row in rows} == {(equal, "yes")}
     found = {"allreduce": 0.0} | {row["implementation"]: row["difference"] for row in rows}
     assert sorted(found, key=found.get, reverse=True) == order
@@ -113,13 +113,15 @@ def test_planted_studies_give_the_known_order(tmp_path, equal, order):
     )
 
 
-def test_page_and_terminal_begin_with_the_answer_for_the_machine_that_is_given(tmp_path, capsys):
+def test_page_and_terminal_give_the_scores_and_then_the_times_for_the_machine_that_is_given(tmp_path, capsys):
     folder, out = plant(tmp_path, equal_time=True), tmp_path / "out"
     main(["report", str(folder), "--out", str(out), "--format", "svg"])
-    answer = capsys.readouterr().out.splitlines()[0]
-    assert "adpsgd reaches" in answer and "Significantly slower: allreduce" in answer
+    scores, answer = (line for line in capsys.readouterr().out.splitlines() if line.startswith("With 4 replicas"))
+    assert "adpsgd has the best final accuracy" in scores and "given equal time, and also differ in steps" in scores
+    assert "adpsgd reaches" in answer and "Clearly slower: allreduce" in answer
     page = (out / "report.html").read_text()
-    assert page.index(answer) < page.index("<table") and b"<svg" in (out / "scaling.svg").read_bytes()
+    assert page.index(scores) < page.index("<table") < page.index("Times are modeled") < page.index(answer)
+    assert b"<svg" in (out / "differences.svg").read_bytes()
     with (out / "runs.csv").open() as file:
         rows = list(csv.DictReader(file))
     # 4 epochs of 10 steps of 4.5 s; the host's 2 s an epoch appear nowhere.
@@ -149,8 +151,8 @@ def test_a_quick_method_at_equal_epochs_is_not_called_worse(tmp_path):
     ]
     data = groups.load(folders)
     assert "Ended too early to compare (use equal_time): 'adpsgd, ring'" in time_to_target.sentences(data)[0]
-    (row,) = significance.table(data)
-    assert (row["held equal"], row["time / baseline"], row["significant"]) == ("epochs", "0.062", "yes")
+    (row,) = final_scores.numbers(data)
+    assert (row["held equal"], row["time / baseline"], row["significant"]) == ("epochs", 0.0625, "yes")
 
 
 def test_the_time_to_a_target_lies_between_two_evaluations(tmp_path):
@@ -169,11 +171,12 @@ def test_equal_implementations_seldom_have_a_lead(target):
     def run(seed):
         values = 1 - 1 / (1 + np.arange(1, 9) * random.lognormal(math.log(0.5), 0.1))
         records = [{"accuracy": value, "seconds": 1.0} for value in values]
-        return Run(Path(), nested(TrainConfig(n=4, seed=seed)), info, records)
+        return Run(Path(), nested(TrainConfig(n=4, seed=seed, epochs=8)), info, records)
 
     def has_lead():
         data = groups.ReportData([groups.Group(name, 4, list(map(run, range(3)))) for name in "abcd"], target=target)
-        return bool(time_to_target.leads({4: time_to_target.arrivals(data, 4)}))
+        verdicts = time_to_target.others_by_verdict(ranked := time_to_target.arrivals(data, 4))
+        return ranked[0].is_complete and any(text.startswith(("Clearly", "Missed")) for text in verdicts)
 
     assert np.mean([has_lead() for _ in range(studies)]) <= 0.05 + 2 * math.sqrt(0.05 * 0.95 / studies)
 
@@ -181,8 +184,11 @@ def test_equal_implementations_seldom_have_a_lead(target):
 @pytest.mark.parametrize(("true", "spread", "low", "high"), [(0.5, 0.1, 0, 0.075), (0, 0.1, 0.99, 1), (0, 2, 0, 0.02)])
 def test_equivalence_is_shown_only_where_it_holds_and_the_seeds_agree(true, spread, low, high):
     random = np.random.default_rng(1)
-    pairs = [(dict(enumerate(random.normal(true, spread, 5))), dict.fromkeys(range(5), 0.0)) for _ in range(300)]
-    assert low <= np.mean([equivalences([differences([pair])[0].test], [0.5])[0] < 0.05 for pair in pairs]) <= high
+    results = (
+        {0: dict(enumerate(random.normal(true, spread, 5))), 1: dict.fromkeys(range(5), 0.0)} for _ in range(300)
+    )
+    found = [final_scores.Comparison(None, None, SeedNoise(pair).difference(0, 1), 0.5) for pair in results]
+    assert low <= np.mean([comparison.equivalence == "yes" for comparison in found]) <= high
 
 
 def test_the_complete_graph_does_not_count_beside_allreduce(tmp_path):

@@ -1,8 +1,7 @@
-"""What the runs say about the three observations of DBench's paper, and about its claim for Ada.
+"""What the runs say about the claims of both papers. All intervals come from the model of the final scores.
 
-Each answer is a weighted sum of final metrics, such as a difference or a slope, so one kind of interval serves all.
-
-Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213.
+Sources: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213; Zhang et al.,
+Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119.
 """
 
 from __future__ import annotations
@@ -10,229 +9,322 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from itertools import combinations, compress
+from itertools import combinations
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hvd_gossip.algorithms import algorithm
 from hvd_gossip.dbench.compare import bytes_per_step
-from hvd_gossip.dbench.report import connections, scaling
-from hvd_gossip.dbench.report.groups import Group, ReportData, weighted_sum
+from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
+from hvd_gossip.dbench.report.groups import Group, ReportData, final_noise, method_of
 from hvd_gossip.dbench.report.panel import Panel, draw_band
-from hvd_gossip.dbench.report.significance import usual_margin
-from hvd_gossip.dbench.runs import Run, score
-from hvd_gossip.dbench.statistics import Interval
+from hvd_gossip.dbench.report.phrases import amount, effect_text, quoted
+from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.seed_noise import Estimate, slope_weights
 from hvd_gossip.train.adaptive_graph import ADA
 from hvd_gossip.utils.plotting import counted, grid, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["TITLE", "Claim", "answers", "plot"]
 
-TITLE = "The claims of DBench's paper"
+TITLE = "The papers' claims"
+DBENCH = "DBench and Ada, arXiv:2509.12213"
+SPECTRAL_GAP = "(A)D-PSGD with a larger spectral gap, arXiv:2002.01119"
 REPRODUCED = "reproduced"
 PARTLY = "partly reproduced"
 NOT_REPRODUCED = "not reproduced"
 INCONCLUSIVE = "inconclusive"
 MIN_POINTS = 3
 """The number of implementations that a trend needs."""
-ORDERED_PART = 3 / 4
-"""If fewer pairs of implementations follow a trend, it may come from one outlier."""
 
 
 class Claim(NamedTuple):
     """A claim with its answer.
 
     Attributes:
+        paper: where it is made.
         statement: what the paper claims.
         verdict: whether the runs reproduce it.
-        evidence: one sentence with the measured effect and its uncertainty.
+        evidence: sentences with the measured effect, its uncertainty, and what else differs between the runs.
         effect: the number that decides the verdict, in the unit of the metric.
         draw: plots the evidence on the given axes.
+        subject: the implementation that the verdict is about, if several were run for the same claim.
     """
 
+    paper: str
     statement: str
     verdict: str
     evidence: str
-    effect: Interval
+    effect: Estimate
     draw: Callable[[Any], None]
+    subject: str = ""
+
+    @property
+    def title(self) -> str:
+        """The statement with its subject."""
+        return f"{self.statement} ({self.subject})" if self.subject else self.statement
 
     def __str__(self) -> str:
-        return f"{self.statement}: {self.verdict}. {self.evidence}"
+        return f"{self.title}: {self.verdict}. {self.evidence}"
 
 
 def answers(data: ReportData) -> list[Claim]:
     """Return the claims for which there are runs. Those about a single scale use the largest one that has the runs."""
-    scales = [groups for n in data.scales if (groups := compared_groups(data, n))]
-    found = [scale_claim(data, scales)]
-    for answer in (neighbors_claim, dispersion_claim, ada_claim):
-        by_scale = (answer(data, groups) for groups in reversed(scales))
-        found.append(next(filter(None, by_scale), None))
-    return [claim for claim in found if claim]
+    scales = [comparable_groups(data, n) for n in data.scales]
+    found = scale_claim(data, [plain_groups(groups) for groups in scales])
+    for answer in (neighbors_claim, dispersion_claim, ada_claims, random_ring_claims, gap_claim, delay_claims):
+        claims = next(filter(None, (answer(data, groups) for groups in reversed(scales))), [])
+        found += claims if len(claims) > 1 else [claim._replace(subject="") for claim in claims]
+    return found
 
 
-def compared_groups(data: ReportData, n: int) -> list[Group]:
-    """Return the finished groups of a scale that run the paper's algorithms, on the workload of the first of them."""
-    groups = [group for group in plain_groups(data) if group.n == n and group.has_results]
-    return connections.distinct([group for group in groups if group.workload == groups[0].workload])
+def comparable_groups(data: ReportData, n: int) -> list[Group]:
+    """Return the finished groups of a scale that have the workload of the baseline, or else of the first group."""
+    groups = [group for group in data.groups_at(n) if not group.unfinished]
+    groups.sort(key=lambda group: group.implementation != data.baseline)
+    return [group for group in groups if group.workload == groups[0].workload and n > 1]
 
 
-def plain_groups(data: ReportData) -> list[Group]:
-    """Return the groups that run the paper's algorithms. No other method may change a verdict or its interval."""
-    return [group for group in data.groups if is_plain(group.runs[0])]
+def plain_groups(groups: list[Group]) -> list[Group]:
+    """Return the groups with results that run allreduce or D-PSGD, with only one of those that train identically."""
+    plain = (group for group in groups if is_allreduce(group) or algorithm_name(group) == "dpsgd")
+    return connections.distinct([group for group in plain if group.has_results])
 
 
-def is_plain(run: Run) -> bool:
-    """Return whether a run is an allreduce without quantization, or D-PSGD on a graph."""
-    if run.centralized:
-        return not run.has_four_bits
-    method = algorithm(run.config["algorithm"])
-    return method.name == "dpsgd" and not method.capabilities.corrects_momentum
+def is_allreduce(group: Group) -> bool:
+    return group.centralized and not group.runs[0].has_four_bits
 
 
-def scale_claim(data: ReportData, scales: list[list[Group]]) -> Claim | None:
+def algorithm_name(group: Group) -> str | None:
+    """Return the name of a group's algorithm, or None for a user's own and for the momentum correction."""
+    method = method_of(group.runs[0])
+    return None if method is None or method.capabilities.corrects_momentum else method.name
+
+
+def graph_name(group: Group) -> str:
+    return str(group.runs[0].config["graph"]).partition(":")[0].strip()
+
+
+def verdict_of(claimed: Estimate) -> str:
+    """Return the verdict on an effect that the claim says is positive."""
+    if not claimed.is_clear:
+        return INCONCLUSIVE
+    return REPRODUCED if claimed.value > 0 else NOT_REPRODUCED
+
+
+def scale_claim(data: ReportData, scales: list[list[Group]]) -> list[Claim]:
     """Compare the smallest and the largest scale that have graphs."""
     scales = [groups for groups in scales if not all(group.centralized for group in groups)]
     if len(scales) < 2:
-        return None
+        return []
     small = {group.implementation: group for group in scales[0]}
     pairs = [(group, small[group.implementation]) for group in scales[-1] if group.implementation in small]
     graphs = [pair for pair in pairs if not pair[0].centralized]
     if not graphs:
-        return None
-    effect = mean_difference(data, graphs)
+        return []
     last, first = graphs[0]
-    subject = f"on average over {len(graphs)} graphs" if len(graphs) > 1 else f"with {first.implementation}"
-    evidence = f"From {first.n:,} to {last.n:,} replicas, {describe_change(data, effect)} {subject}"
+    run = data.first_run
+    noise = final_noise(data.groups_at(first.n) + data.groups_at(last.n))
+
+    def change(chosen: list[tuple[Group, Group]]) -> Estimate:
+        signs = {group.key: sign for pair in chosen for group, sign in zip(pair, (1, -1), strict=True)}
+        return noise.estimate({key: sign / len(chosen) for key, sign in signs.items()})
+
+    effect = change(graphs)
+    subject = f"on average over {len(graphs)} graphs" if len(graphs) > 1 else f"with {quoted(first.implementation)}"
+    evidence = (
+        f"From {first.n:,} to {last.n:,} replicas, the {run.metric} changes by {effect_text(run, effect)} {subject}"
+    )
     for pair in pairs:
         if pair[0].centralized:
-            evidence += f", and by {describe(data, mean_difference(data, [pair]))} with {pair[0].implementation}"
+            evidence += f", and by {effect_text(run, change([pair]))} with {quoted(pair[0].implementation)}"
+    rests = [(pair[0], [other for other in graphs if other is not pair]) for pair in graphs]
+    doubt = rests_on_one(run, effect, [(group, change(rest)) for group, rest in rests if rest])
+    verdict = INCONCLUSIVE if doubt else verdict_of(effect.times(-first.sign))
+    evidence += f". {doubt}{conditions.describe(data, [group for pair in pairs for group in pair])}"
     names = {group.implementation for group, _ in pairs}
     shown = [group for groups in scales for group in groups if group.implementation in names]
     draw = partial(scaling.draw_metric, groups=shown)
-    return Claim("More replicas give a worse model", verdict_of(data, effect, -1), f"{evidence}.", effect, draw)
+    return [Claim(DBENCH, "More replicas give a worse model", verdict, evidence, effect, draw)]
 
 
-def neighbors_claim(data: ReportData, groups: list[Group]) -> Claim | None:
-    return trend_claim(data, groups, "More neighbors give a better model", connections.NEIGHBORS, 1)
+def rests_on_one(run: Run, effect: Estimate, without: list[tuple[Group, Estimate]]) -> str:
+    """Return a sentence if a clear effect is no longer clear without one of the groups, and otherwise nothing."""
+    sign = 1 if effect.value > 0 else -1
+    if not effect.is_clear or not without:
+        return ""
+    group, rest = min(without, key=lambda pair: pair[1].times(sign).interval.low)
+    if rest.times(sign).interval.low > 0:
+        return ""
+    return f"The effect rests on {quoted(group.implementation)}; without it, it is {effect_text(run, rest)}. "
 
 
-def dispersion_claim(data: ReportData, groups: list[Group]) -> Claim | None:
+def neighbors_claim(data: ReportData, groups: list[Group]) -> list[Claim]:
+    return trend_claim(data, plain_groups(groups), connections.NEIGHBORS)
+
+
+def dispersion_claim(data: ReportData, groups: list[Group]) -> list[Claim]:
     # The replicas of an allreduce are equal, which a logarithmic scale cannot show.
-    graphs = [group for group in groups if not group.centralized]
-    return trend_claim(data, graphs, "More dispersion gives a worse model", connections.GINI, -1)
+    return trend_claim(data, [group for group in plain_groups(groups) if not group.centralized], connections.GINI)
 
 
-def trend_claim(data: ReportData, groups: list[Group], statement: str, quantity: str, direction: int) -> Claim | None:
-    """Fit a line to the final metric over the logarithm of a quantity. With direction 1, more should be better."""
+def gap_claim(data: ReportData, groups: list[Group]) -> list[Claim]:
+    return trend_claim(data, plain_groups(groups), connections.GAP)
+
+
+TRENDS = {
+    connections.NEIGHBORS: (DBENCH, "More neighbors give a better model", 1),
+    connections.GINI: (DBENCH, "More dispersion gives a worse model", -1),
+    connections.GAP: (SPECTRAL_GAP, "A larger spectral gap gives a better model", 1),
+}
+"""For each quantity: the paper, its claim, and 1 if more of the quantity should be better."""
+
+
+def trend_claim(data: ReportData, groups: list[Group], quantity: str) -> list[Claim]:
+    """Fit a line to the final metric over the logarithm of a quantity."""
+    paper, statement, direction = TRENDS[quantity]
     value, _ = connections.QUANTITIES[quantity]
-    means = np.array([group.mean(value) for group in groups])
-    groups = list(compress(groups, means > 0))
-    x = np.log2(means[means > 0])
-    if len(groups) < MIN_POINTS or np.allclose(x, x[0]):
-        return None
-    centered = x - x.mean()
-    effect = weighted_sum(groups, centered / np.square(centered).sum(), plain_groups(data))
-    expected = [direction * quality(group) for group in groups]
-    pairs = [(i, j) for i, j in combinations(np.argsort(x), 2) if not np.isclose(x[i], x[j])]
-    ordered = sum(expected[i] < expected[j] for i, j in pairs)
-    verdict = verdict_of(data, effect, direction)
-    if verdict == REPRODUCED and ordered < ORDERED_PART * len(pairs):
+    places = {group.key: round(math.log2(mean), 9) for group in groups if (mean := group.mean(value)) > 0}
+    groups = sorted((group for group in groups if group.key in places), key=lambda group: places[group.key])
+    if len(groups) < MIN_POINTS or len(set(places.values())) < 2:
+        return []
+    run = data.first_run
+    sign = direction * groups[0].sign
+    noise = data.noise(groups[0].n)
+    effect = noise.trend(places)
+    # This slope counts only the noise of the seeds, so it describes these graphs and no others.
+    among_these = noise.estimate(slope_weights(places))
+    rests = [(group, {key: x for key, x in places.items() if key != group.key}) for group in groups]
+    without = [(group, noise.estimate(slope_weights(rest))) for group, rest in rests if len(set(rest.values())) > 1]
+    doubt = rests_on_one(run, among_these, without)
+    if among_these.is_clear and len(without) < len(groups):
+        doubt = f"The effect rests on the one implementation that differs in the {quantity}. "
+    verdict = INCONCLUSIVE if doubt else verdict_of(effect.times(sign))
+    if verdict == INCONCLUSIVE and not doubt and verdict_of(among_these.times(sign)) == REPRODUCED:
         verdict = PARTLY
+        doubt = "The trend holds among these graphs, but they scatter too much about the line to predict others. "
+    pairs = [(less, more) for less, more in combinations(groups, 2) if places[less.key] < places[more.key]]
+    orders = [verdict_of(noise.difference(more.key, less.key).times(sign)) for less, more in pairs]
     evidence = (
-        f"With {counted(groups[0].n)}, {describe_change(data, effect)} for each doubling of the {quantity}, and "
-        f"{ordered} of {len(pairs)} pairs of implementations are in the claimed order."
+        f"With {counted(groups[0].n)}, the {run.metric} changes by {effect_text(run, effect)} for each doubling of the "
+        f"{quantity}. Of {len(pairs)} pairs of implementations, {orders.count(REPRODUCED)} are clearly in the claimed "
+        f"order and {orders.count(NOT_REPRODUCED)} in the opposite one. {doubt}{conditions.describe(data, groups)}"
     )
-    return Claim(statement, verdict, evidence, effect, partial(draw_trend, groups=groups, quantity=quantity))
+    return [Claim(paper, statement, verdict, evidence, effect, partial(draw_trend, groups=groups, quantity=quantity))]
 
 
-def ada_claim(data: ReportData, groups: list[Group]) -> Claim | None:
-    """Compare the first of Ada's schedules with allreduce, and with the best other graph."""
-    ada = next(filter(is_ada, groups), None)
-    baseline = next((group for group in groups if group.centralized), None)
-    if not ada or not baseline or ada.n == 1:
-        return None
-    effect = mean_difference(data, [(ada, baseline)])
-    gain = oriented(data, effect, 1)
-    margin = data.margin or usual_margin(baseline)
+def ada_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
+    """Compare each of Ada's schedules with allreduce."""
+    adas = [group for group in groups if algorithm_name(group) == "dpsgd" and graph_name(group) == ADA]
+    baseline = first_allreduce(groups)
+    if baseline is None:
+        return []
+    claims = []
+    for ada in adas:
+        degrees = ada.runs[0].values("neighbors_per_step")
+        traffic = ada.mean(bytes_per_step) / baseline.mean(bytes_per_step)
+        detail = f"Its neighbors go from {degrees[0]:.0f} to {degrees[-1]:.0f}, at {traffic:.1f} times the bytes."
+        claims.append(match_claim(data, ada, baseline, DBENCH, "Ada matches centralized training", detail))
+    return claims
+
+
+def delay_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
+    """Compare both readings of delay-by-one with allreduce."""
+    readings = {"delay_by_one": "Delay-by-one", "delayed": "Delay-by-one with stale gradients"}
+    delayed = [group for group in groups if algorithm_name(group) in readings and not group.runs[0].has_graph]
+    baseline = first_allreduce(groups)
+    if baseline is None:
+        return []
+    claims = []
+    for group in delayed:
+        timing = "A simulation does not show whether it hides communication."
+        if not group.runs[0].is_modelled:
+            timing = f"Its steps take {group.mean(step_seconds) / baseline.mean(step_seconds):.2f} times as long."
+        statement = f"{readings[str(algorithm_name(group))]} loses no accuracy"
+        claims.append(match_claim(data, group, baseline, SPECTRAL_GAP, statement, timing))
+    return claims
+
+
+def step_seconds(run: Run) -> float:
+    return float(run.elapsed[-1]) / conditions.steps(run)
+
+
+def first_allreduce(groups: list[Group]) -> Group | None:
+    return next((group for group in groups if is_allreduce(group) and group.has_results), None)
+
+
+def match_claim(data: ReportData, group: Group, baseline: Group, paper: str, statement: str, detail: str) -> Claim:
+    """Answer the claim that a group loses no more than the margin to the baseline."""
+    run = data.first_run
+    name = quoted(group.implementation)
+    draw = partial(draw_curves, groups=[baseline, group])
+    if not group.has_results:
+        evidence = f"With {counted(group.n)}, {name} diverged. {conditions.describe_tuning(data, [baseline, group])}"
+        return Claim(paper, statement, NOT_REPRODUCED, evidence, Estimate(math.nan), draw, group.implementation)
+    comparison = final_scores.compare(data, group, baseline)
+    gain = comparison.gain
+    evidence = (
+        f"With {counted(group.n)}, the {run.metric} of {name} differs from that of {quoted(baseline.implementation)} "
+        f"by {effect_text(run, comparison.difference)}"
+    )
     verdict = INCONCLUSIVE
-    if gain.low > -margin:
+    if gain.interval.low > -comparison.margin:
         verdict = REPRODUCED
-    elif gain.high < 0 and gain.estimate < -margin:
+        evidence += f", which rules out a loss of {amount(run, comparison.margin)}"
+    elif gain.is_clear and gain.value < -comparison.margin:
         verdict = NOT_REPRODUCED
-    traffic = ada.mean(bytes_per_step) / baseline.mean(bytes_per_step)
-    evidence = (
-        f"With {counted(ada.n)}, {ada.implementation} sends {traffic:.1f} times the bytes of "
-        f"{baseline.implementation}, and its {data.first_run.metric} differs by {describe(data, effect)}"
-    )
-    if others := [group for group in groups if not group.centralized and not is_ada(group)]:
-        best = max(others, key=quality)
-        difference = describe(data, mean_difference(data, [(ada, best)]))
-        evidence += f"; it differs from the best other graph, {best.implementation}, by {difference}"
-    draw = partial(draw_curves, groups=groups)
-    return Claim("Ada matches centralized training", verdict, f"{evidence}.", effect, draw)
+    elif not math.isnan(gain.half_width):
+        evidence += f", so it may lose up to {amount(run, -gain.interval.low)}"
+    evidence += f". {detail} {conditions.describe(data, [baseline, group])}"
+    return Claim(paper, statement, verdict, evidence, comparison.difference, draw, group.implementation)
 
 
-def is_ada(group: Group) -> bool:
-    return not group.centralized and group.runs[0].config["graph"].partition(":")[0].strip() == ADA
-
-
-def quality(group: Group) -> float:
-    """Return the mean final metric, with the sign that makes higher values better."""
-    return score(group.mean(Run.final_metric), group.runs[0].higher_is_better)
-
-
-def mean_difference(data: ReportData, pairs: list[tuple[Group, Group]]) -> Interval:
-    """Return the final metric of the first group of a pair minus that of the second, averaged over the pairs."""
-    groups = [group for pair in pairs for group in pair]
-    return weighted_sum(groups, [1 / len(pairs), -1 / len(pairs)] * len(pairs), plain_groups(data))
-
-
-def oriented(data: ReportData, effect: Interval, direction: int) -> Interval:
-    """Return an effect with the sign that makes it positive if the model gets better (direction 1) or worse (-1)."""
-    if (direction > 0) == data.first_run.higher_is_better:
-        return effect
-    return Interval(-effect.estimate, -effect.high, -effect.low)
-
-
-def verdict_of(data: ReportData, effect: Interval, direction: int) -> str:
-    claimed = oriented(data, effect, direction)
-    if claimed.low > 0:
-        return REPRODUCED
-    return NOT_REPRODUCED if claimed.high < 0 else INCONCLUSIVE
-
-
-def describe_change(data: ReportData, effect: Interval) -> str:
-    return f"the {data.first_run.metric} changes by {describe(data, effect)}"
-
-
-def describe(data: ReportData, effect: Interval) -> str:
-    """Return an effect with its unit and uncertainty."""
-    digits, unit = (".2f", " points") if data.first_run.in_percent else (".3g", "")
-    if math.isnan(effect.low):
-        return f"{effect.estimate:+{digits}}{unit} (too few seeds for an interval)"
-    return f"{effect.estimate:+{digits}} ± {effect.high - effect.estimate:{digits}}{unit}"
+def random_ring_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
+    """Compare each random ring with a fixed one that has the same algorithm."""
+    rings = [group for group in groups if group.has_results and algorithm_name(group) in ("dpsgd", "adpsgd")]
+    fixed = {group.runs[0].config["algorithm"]: group for group in reversed(rings) if graph_name(group) == "ring"}
+    run = data.first_run
+    claims = []
+    for group in rings:
+        ring = fixed.get(group.runs[0].config["algorithm"])
+        if ring is None or graph_name(group) != "random_ring":
+            continue
+        comparison = final_scores.compare(data, group, ring)
+        evidence = (
+            f"With {counted(group.n)}, the {run.metric} of {quoted(group.implementation)} differs from that of "
+            f"{quoted(ring.implementation)} by {effect_text(run, comparison.difference)}. "
+            f"{conditions.describe(data, [ring, group])}"
+        )
+        statement = "A random ring beats a fixed one"
+        verdict = verdict_of(comparison.gain)
+        draw = partial(draw_curves, groups=[ring, group])
+        claims.append(
+            Claim(SPECTRAL_GAP, statement, verdict, evidence, comparison.difference, draw, group.implementation)
+        )
+    return claims
 
 
 def plot(data: ReportData) -> Panel:
     """Plot the evidence for each claim."""
     claims = answers(data)
     if not claims:
-        text = "No plot: this requires finished runs of a graph at two scales, three graphs, or Ada and allreduce."
-        return Panel("claims", TITLE, text, None, [])
-    columns = 2 if len(claims) == 4 else len(claims)
-    figure, axes = grid(len(claims) // columns, columns, shared=False)
+        return Panel.empty("claims")
+    columns = 2 if len(claims) == 4 else min(3, len(claims))
+    figure, axes = grid(-(-len(claims) // columns), columns, shared=False)
+    for spare in axes.flat[len(claims) :]:
+        spare.set_visible(False)
     rows: Rows = []
-    for axis, claim in zip(axes.flat, claims, strict=True):
+    for axis, claim in zip(axes.flat, claims, strict=False):
         claim.draw(axis)
-        axis.set_title(f"{claim.statement}:\n{claim.verdict}", fontsize=11)
-        rows.append({"claim": claim.statement, "verdict": claim.verdict, **claim.effect._asdict()})
+        subject = f"{claim.subject}: " if claim.subject else ""
+        axis.set_title(f"{claim.statement}\n{subject}{claim.verdict}", fontsize=11)
+        numbers = claim.effect.interval._asdict()
+        rows.append({"claim": claim.statement, "verdict": claim.verdict, **numbers, "subject": claim.subject})
     legend(figure)
     caption = (
-        "The three observations of arXiv:2509.12213 and its claim for Ada, as far as there are runs for them. The "
-        "verdicts use allreduce and D-PSGD with the same model, epochs and batch size, and omit implementations with "
-        "unfinished or diverged runs. ± is a 95 % interval over seeds. With fewer than three common seeds, it assumes "
-        "that all implementations vary equally between seeds. Bars and bands show the range of the seeds."
+        "The verdicts compare finished runs with the same model, data and optimizer. Trends use only allreduce and "
+        "D-PSGD, and their intervals include the scatter of the graphs about the line. Points are single runs; bars "
+        "and bands show the range of the seeds."
     )
     return Panel("claims", TITLE, caption, figure, rows)
 

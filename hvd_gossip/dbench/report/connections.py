@@ -10,11 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.report.dispersion import mean_dispersion
-from hvd_gossip.dbench.report.groups import Group, ReportData
+from hvd_gossip.dbench.report.groups import Group, ReportData, method_of
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.graphs import schedule
@@ -23,6 +22,7 @@ from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whol
 from hvd_gossip.utils.tables import Rows
 
 __all__ = [
+    "GAP",
     "GINI",
     "NEIGHBORS",
     "QUANTITIES",
@@ -38,9 +38,8 @@ __all__ = [
 
 MAX_GAP_REPLICAS = 2048
 """The spectral gap of larger graphs takes too long and is left out."""
-RESAMPLES = 1000
-"""Resamples for the interval of each epoch."""
 NEIGHBORS = "neighbors per step"
+GAP = "spectral gap"
 GINI = "Gini coefficient of norms"
 ONCE = "Allreduce and the complete graph train identically, so only one of them is included in tau."
 
@@ -51,7 +50,7 @@ def distinct(groups: list[Group]) -> list[Group]:
     def is_exact(run: Run) -> bool:
         if run.has_four_bits:
             return False
-        method = algorithm(run.config["algorithm"])
+        method = method_of(run)
         # With the other order, each replica applies its own gradient after the mean.
         is_plain = type(method) is DPSGD and method.order == "atc" and run.config["compression"] == "none"
         return run.centralized or (is_plain and bool((run.values("neighbors_per_step") == run.config["n"] - 1).all()))
@@ -120,7 +119,7 @@ def gini(run: Run) -> float:
 
 QUANTITIES: dict[str, tuple[Callable[[Run], float], str]] = {
     NEIGHBORS: (neighbors, "log"),
-    "spectral gap": (spectral_gap, "log"),
+    GAP: (spectral_gap, "log"),
     GINI: (gini, "linear"),
 }
 """By name, the quantities that the metric is plotted against, and the scales of their axes."""
@@ -128,31 +127,35 @@ QUANTITIES: dict[str, tuple[Callable[[Run], float], str]] = {
 
 def plot(data: ReportData) -> Panel:
     """Plot the final metric against each quantity, one point for each run."""
-    figure, axes = grid(len(data.scales), len(QUANTITIES))
-    title = data.first_run.metric_title
-    rows: Rows = []
-    for line, n in enumerate(data.scales):
-        for column, (name, (value, scale)) in enumerate(QUANTITIES.items()):
-            axis = axes[line, column]
+    rows: Rows = [
+        {"implementation": group.implementation, "n": n, "seed": run.config["seed"], "quantity": name,
+         "x": value(run), "metric": run.final_metric()}
+        for n in data.scales for name, (value, _) in QUANTITIES.items()
+        for group in data.groups_at(n) for run in group.runs
+    ]  # fmt: skip
+    scales = [n for n in data.scales if len(data.groups_at(n)) > 1]
+    names = list(dict.fromkeys(row["quantity"] for row in rows if row["n"] in scales and row["x"] > 0))
+    if not names:
+        return Panel.empty("connections", rows)
+    figure, axes = grid(len(scales), len(names))
+    for line, n in zip(axes, scales, strict=True):
+        for axis, name in zip(line, names, strict=True):
+            value, scale = QUANTITIES[name]
             points = {group.implementation: draw_points(axis, group, value, scale) for group in data.groups_at(n)}
             counted = (points[group.implementation] for group in distinct(data.groups_at(n)))
             x, y = (np.concatenate(parts) for parts in zip(*counted, strict=True))
-            axis.set_title(f"n = {n:,}: {format_tau(statistics.correlation(x.tolist(), y.tolist()))}", fontsize=10)
+            tau = rank_correlation(x, y)
+            axis.set_title(f"n = {n:,}" + ("" if math.isnan(tau) else f": tau {tau:.2f}"), fontsize=10)
             axis.set_xscale(scale if (x > 0).any() else "linear")
-            label_axis(axis, title if column == 0 else "", name)
+            label_axis(axis, data.first_run.metric_title if axis is line[0] else "", name)
             if axis.get_xscale() == "linear":
                 axis.locator_params(axis="x", nbins=5)
-            rows += [
-                {"implementation": group.implementation, "n": n, "seed": run.config["seed"], "quantity": name,
-                 "x": value(run), "metric": run.final_metric()}
-                for group in data.groups_at(n) for run in group.runs
-            ]  # fmt: skip
     legend(figure)
     caption = (
-        f"Final test {data.first_run.metric} of the averaged model, one point for each run, with Kendall's tau and its "
-        "95 % bootstrap interval over runs. An allreduce counts as n - 1 neighbors and a gap of 1. If a graph changes "
-        "between epochs, its gap is taken halfway through the run. Other methods without a graph, such as local SGD, "
-        f"appear only in the last plot. Gini coefficients are averaged over tensors and epochs. {ONCE}"
+        f"Final test {data.first_run.metric} of the averaged model, one point for each run of any algorithm. Kendall's "
+        "tau describes these points, and is not a test. An allreduce counts as n - 1 neighbors and a gap of 1. If a "
+        "graph changes between epochs, its gap is taken halfway through the run. Other methods without a graph, such "
+        f"as local SGD, have only a Gini coefficient, which is averaged over tensors and epochs. {ONCE}"
     )
     return Panel("connections", "Connections and dispersion", caption, figure, rows)
 
@@ -165,15 +168,13 @@ def draw_points(axis: Any, group: Group, value: Callable[[Run], float], scale: s
     return x, y
 
 
-def format_tau(interval: statistics.Interval) -> str:
-    """Return Kendall's tau with its interval as text."""
-    if math.isnan(interval.estimate):
-        return "no correlation"
-    ends = "" if math.isnan(interval.low) else f" ({interval.low:.2f} to {interval.high:.2f})"
-    return f"tau {interval.estimate:.2f}{ends}"
+def rank_correlation(x: np.ndarray, y: np.ndarray) -> float:
+    """Return Kendall's tau of the finite pairs, or NaN."""
+    finite = np.isfinite(x) & np.isfinite(y)
+    return float(statistics.tau(x[finite], y[finite]))
 
 
-def correlations(groups: list[Group], is_averaged: bool) -> list[statistics.Interval]:
+def correlations(groups: list[Group], is_averaged: bool) -> list[float]:
     """Return Kendall's tau of the runs' Gini coefficient and metric at the end of each epoch.
 
     Args:
@@ -184,7 +185,7 @@ def correlations(groups: list[Group], is_averaged: bool) -> list[statistics.Inte
     length = min(len(run.records) for run in runs)
     dispersion = np.stack([mean_dispersion(run, "gini", is_averaged)[:length] for run in runs])
     metric = np.stack([run.metric_values()[:length] for run in runs])
-    return [statistics.correlation(*pair, resamples=RESAMPLES) for pair in zip(dispersion.T, metric.T, strict=True)]
+    return [rank_correlation(*pair) for pair in zip(dispersion.T, metric.T, strict=True)]
 
 
 def plot_epochs(data: ReportData) -> Panel:
@@ -193,25 +194,26 @@ def plot_epochs(data: ReportData) -> Panel:
     rows: Rows = []
     for axis, n in zip(axes[0], data.scales, strict=True):
         for number, when in enumerate(("before", "after")):
-            found = correlations(data.groups_at(n), when == "after")
-            values = np.array(found)
-            present = np.flatnonzero(np.isfinite(values[:, 0]))
-            estimates, *band = values[present].T
-            draw_curve(axis, number, f"{when} averaging", present + 1, estimates, band, marker="o")
+            values = np.array(correlations(data.groups_at(n), when == "after"))
+            present = np.flatnonzero(np.isfinite(values))
+            draw_curve(axis, number, f"{when} averaging", present + 1, values[present], marker="o")
+            # The empty columns had an interval in earlier releases.
             rows += [
-                {"n": n, "epoch": epoch, "dispersion": f"{when} averaging", "tau": tau, "low": low, "high": high}
-                for epoch, (tau, low, high) in enumerate(found, start=1)
-                if np.isfinite(tau)
-            ]
+                {"n": n, "epoch": index + 1, "dispersion": f"{when} averaging", "tau": float(values[index]),
+                 "low": None, "high": None}
+                for index in present.tolist()
+            ]  # fmt: skip
         axis.axhline(0, color="0.4", linewidth=0.8)
         axis.set(title=f"n = {n:,}", ylim=(-1.05, 1.05))
         whole_ticks(axis)
         label_axis(axis, "Kendall's tau" if axis is axes[0, 0] else "", "epoch")
+    if not rows:
+        return Panel.empty("epoch_correlation")
     legend(figure)
     metric = data.first_run.metric
     caption = (
         f"Kendall's tau of the Gini coefficient of norms and the test {metric} of the averaged model after the same "
-        "epoch, over all runs with that number of replicas, with its 95 % bootstrap interval. Tau is undefined for "
+        "epoch, over all runs with that number of replicas. Tau is undefined for "
         "epochs without an evaluation or in which all runs are equally dispersed. " + ONCE
     )
     return Panel("epoch_correlation", f"Dispersion and {metric} epoch by epoch", caption, figure, rows)

@@ -31,8 +31,7 @@ def plot_epochs(data: ReportData) -> Panel:
         ("training loss", lambda run: run.values("train_loss"), "log"),
         ("consensus distance", lambda run: run.values("consensus_distance"), "log"),
     )
-    has_replicas = any(run.has_metric("_mean") for run in data.runs)
-    figure, rows = plot_by_scale(data, lines if has_replicas else (lines[0], *lines[2:]))
+    figure, rows = plot_by_scale(data, lines)
     caption = (
         f"Test {data.first_run.metric} after each epoch. {BAND} The consensus distance is omitted where the replicas "
         "are identical."
@@ -113,9 +112,7 @@ def plot_neighbors(data: ReportData) -> Panel:
     """Plot the number of neighbors of adaptive graphs against the epoch."""
     adaptive = ReportData([group for group in data.groups if is_adaptive(group)])
     if not adaptive.groups:
-        return Panel(
-            "adaptive_graphs", ADAPTIVE_TITLE, "No plot: none of the implementations adapts its graph.", None, []
-        )
+        return Panel.empty("adaptive_graphs")
     lines = [("neighbors per step", neighbors, "linear")]
     figure, rows = plot_by_scale(adaptive, lines)
     caption = "Neighbors that each replica received from in a step of each epoch, as counted during training."
@@ -127,7 +124,7 @@ def plot_feedback(data: ReportData) -> Panel:
     title = "Group size, gain and excess loss"
     measured = ReportData([group for group in data.groups if "gain" in group.runs[0].records[0]])
     if not measured.groups:
-        return Panel("feedback", title, "No plot: no implementation uses gossip or gain=true.", None, [])
+        return Panel.empty("feedback")
     names = {"group size": "group_size", "bits": "bits", "gain": "gain", "excess loss": "excess_loss"}
     lines = [
         (label, partial(Run.values, name=name), "linear")

@@ -92,7 +92,8 @@ def plot_averaging(data: ReportData) -> Panel:
         for when in ("before", "after")
     ]
     figure, rows = plot_by_scale(data, lines)
-    share_heights(figure)
+    if figure:
+        share_heights(figure)
     caption = (
         "Gini coefficients before and after the last average of each epoch. The remainder is the "
         "disagreement that the graph does not remove in one round. For algorithms that average before they update, and "
@@ -114,11 +115,12 @@ def layer_dispersion(run: Run, is_averaged: bool = False) -> np.ndarray:
     """Return the Gini coefficient of each layer, the mean over its tensors and all epochs, of shape [layers].
 
     Args:
-        run: the run; without norms there are no layers.
+        run: the run; without norms, only its records tell the coefficients before averaging.
         is_averaged: as in `tensor_dispersion`.
     """
     if run.norms is None:
-        return np.empty(0)
+        recorded = [record["gini_by_layer"] for record in run.records if record.get("gini_by_layer")]
+        return np.array(recorded, dtype=float).mean(axis=0) if recorded and not is_averaged else np.empty(0)
     coefficients = tensor_dispersion(run, "gini", is_averaged)
     return np.array([coefficients[:, tensors].mean() for tensors in layer_tensors(run.norms.names).values()])
 
@@ -129,7 +131,7 @@ def plot_depth(data: ReportData) -> Panel:
     figure, rows = plot_by_scale(data, lines, x="layer")
     norms = next((run.norms for run in data.runs if run.norms is not None), None)
     layers = list(layer_tensors(norms.names)) if norms else []
-    if 0 < len(layers) <= MAX_NAMED_LAYERS:
+    if figure and 0 < len(layers) <= MAX_NAMED_LAYERS:
         for axis in figure.axes:
             axis.set_xticks(range(1, len(layers) + 1), layers, rotation=90, fontsize=8)
     caption = (
@@ -180,8 +182,7 @@ def plot_ranks(data: ReportData) -> Panel:
     """Draw two heat maps for each scale: ranks by tensor on the left, and by epoch on the right."""
     scales = [scale for n in data.scales if (scale := tensor_ranks(data, n))]
     if not scales:
-        text = "No plot: this requires recorded norms from two implementations at the same scale."
-        return Panel("tensor_ranks", RANKS_TITLE, text, None, [])
+        return Panel.empty("tensor_ranks")
     tallest = max(len(data.groups_at(scale.groups[0].n)) for scale in scales)
     figure = blank_figure(12.5, (0.36 * tallest + 1.0) * len(scales) + 1.6)
     axes = figure.subplots(len(scales), 2, squeeze=False, width_ratios=(3, 2))

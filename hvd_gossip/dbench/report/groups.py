@@ -6,30 +6,45 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.algorithms.method_choice import shown_name
 from hvd_gossip.dbench import runs as run_folders
-from hvd_gossip.dbench.differences import contrast
 from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score
-from hvd_gossip.dbench.statistics import Interval, mean
+from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.dbench.tuning import best_rate, edge_note
 from hvd_gossip.graphs.fitted_ada import dense_start
-from hvd_gossip.train import config as configuration
+from hvd_gossip.train import config as configuration, recipe
 
-__all__ = ["VARYING_OPTIONS", "Group", "ReportData", "gather", "is_tuning", "learning_rate", "load", "weighted_sum"]
+__all__ = [
+    "VARYING_OPTIONS",
+    "Group",
+    "Key",
+    "ReportData",
+    "final_noise",
+    "gather",
+    "is_tuning",
+    "learning_rate",
+    "load",
+    "method_of",
+    "peak_learning_rate",
+]
 
+Key = tuple[str, int]
+"""The implementation and the scale of a group."""
 VARYING_OPTIONS = ("n", "seed", *configuration.RESUMABLE_OPTIONS)
 """Options that may differ between the runs of one implementation."""
 FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base")
 """Options that may differ between its scales, as they do with a recipe that is fitted to these."""
-WORKLOAD = ("model", "epochs", "data.batch_size", "data.dirichlet", "data.fraction", "optimizer.name", "failures")
-"""Options that must be equal at a scale, so that a difference is due to the method."""
+WORKLOAD = ("model", "data.dirichlet", "data.fraction", "optimizer.name", "failures")
+"""Options that must be equal among the runs that answer a claim."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +64,21 @@ class Group:
     number: int = 0
 
     @property
+    def key(self) -> Key:
+        """What identifies the group in a report."""
+        return self.implementation, self.n
+
+    @property
+    def sign(self) -> int:
+        """1 if a higher metric is better, and otherwise -1."""
+        return 1 if self.runs[0].higher_is_better else -1
+
+    @property
+    def quality(self) -> float:
+        """The mean final metric, with the sign that makes higher values better."""
+        return score(self.mean(Run.final_metric), self.runs[0].higher_is_better)
+
+    @property
     def centralized(self) -> bool:
         """Whether the algorithm is an allreduce."""
         return self.runs[0].centralized
@@ -65,9 +95,14 @@ class Group:
         return sum(not run.finished for run in self.runs)
 
     @property
+    def has_diverged(self) -> bool:
+        """Whether a run has stopped because it diverged, or has ended without a finite metric."""
+        return any(run.diverged or (run.finished and not math.isfinite(run.final_metric())) for run in self.runs)
+
+    @property
     def has_results(self) -> bool:
         """Whether all runs have reached their end with a finite metric."""
-        return not self.unfinished and all(map(math.isfinite, self.final_metrics()))
+        return not self.unfinished and not self.has_diverged
 
     def mean(self, value: Callable[[Run], float]) -> float:
         """Return the mean of a value over the seeds."""
@@ -87,29 +122,6 @@ class Group:
         """Return the metric of the last evaluation of each run; `suffix` and unit as in `Run.metric_values`."""
         return [run.final_metric(suffix) for run in self.runs]
 
-    def final_interval(self) -> Interval:
-        """Return the mean of the final metric over seeds with its interval, which is NaN where it would mislead.
-
-        Seeds with equal results give no estimate of the spread. Few seeds with very different results give an interval
-        that reaches beyond the possible values, such as a negative perplexity.
-        """
-        values = self.final_metrics()
-        run = self.runs[0]
-        found = mean(values)
-        unknown = Interval(found.estimate, math.nan, math.nan)
-        if self.has_equal_results:
-            return unknown
-        if run.in_percent:
-            return unknown if found.low < 0 and found.high > 100 else Interval(*np.clip(found, 0, 100).tolist())
-        lowest = 1 if run.metric == "perplexity" else 0
-        return unknown if not run.higher_is_better and found.low < lowest <= min(values) else found
-
-    @property
-    def has_equal_results(self) -> bool:
-        """Whether all runs end with the same finite metric."""
-        values = self.final_metrics()
-        return all(math.isfinite(value) and math.isclose(value, values[0], rel_tol=1e-7) for value in values)
-
     def metrics_by_seed(self) -> dict[int, float]:
         """Return the metric of the averaged model in the last evaluation of each run, by seed."""
         return {run.config["seed"]: run.final_metric() for run in self.runs}
@@ -125,6 +137,7 @@ class ReportData:
         missing: sentences on what is missing or was left out.
         target: the metric whose time is asked for, in the unit in which it is shown; None lets the report choose.
         margin: a difference that does not matter, likewise.
+        chosen_baseline: the implementation that the others are compared with; None lets the report choose.
     """
 
     groups: list[Group]
@@ -132,10 +145,13 @@ class ReportData:
     missing: list[str] = field(default_factory=list)
     target: float | None = None
     margin: float | None = None
+    chosen_baseline: str | None = None
 
     @property
     def baseline(self) -> str:
-        """The first plain allreduce, or else the first in 4 bits, or else the first implementation of all."""
+        """The chosen implementation, or else the first plain allreduce, the first in 4 bits, or the first of all."""
+        if self.chosen_baseline is not None:
+            return self.chosen_baseline
         centralized = [group for group in self.groups if group.centralized]
         plain = [group for group in centralized if not group.runs[0].has_four_bits]
         return (plain or centralized or self.groups)[0].implementation
@@ -159,20 +175,26 @@ class ReportData:
         """Return the groups with n replicas."""
         return [group for group in self.groups if group.n == n]
 
+    def noise(self, n: int) -> SeedNoise[Key]:
+        """Return the statistical model of the final metrics with n replicas."""
+        return self._noise[n]
 
-def weighted_sum(groups: Sequence[Group], weights: Sequence[float], others: Sequence[Group]) -> Interval:
-    """Return a weighted sum of the final metrics of groups, such as a difference, with its confidence interval.
+    @cached_property
+    def _noise(self) -> dict[int, SeedNoise[Key]]:
+        return {n: final_noise(self.groups_at(n)) for n in self.scales}
 
-    Args:
-        groups: their final metrics must be finite.
-        weights: one for each group.
-        others: with few seeds, the variance is also pooled over those that are finished and have the scale and the
-            workload of one of `groups`.
-    """
-    settings = [(group.n, group.workload) for group in groups]
-    similar = [group for group in others if group.has_results and (group.n, group.workload) in settings]
-    pooled = {(group.implementation, group.n): group.metrics_by_seed() for group in (*groups, *similar)}
-    return contrast([group.metrics_by_seed() for group in groups], weights, list(pooled.values()))
+
+def final_noise(groups: Sequence[Group]) -> SeedNoise[Key]:
+    """Return the statistical model of the final metrics of those groups that have results."""
+    return SeedNoise({group.key: group.metrics_by_seed() for group in groups if group.has_results})
+
+
+def method_of(run: Run) -> Algorithm | None:
+    """Return the algorithm of a run, or None for a user's own, whose code a report does not load."""
+    try:
+        return algorithm(run.config["algorithm"])
+    except ValueError:
+        return None
 
 
 def load(paths: Sequence[Path]) -> ReportData:
@@ -187,7 +209,11 @@ def load(paths: Sequence[Path]) -> ReportData:
 
 
 def gather(
-    runs: list[Run], missing: Sequence[str] = (), target: float | None = None, margin: float | None = None
+    runs: list[Run],
+    missing: Sequence[str] = (),
+    target: float | None = None,
+    margin: float | None = None,
+    baseline: str | None = None,
 ) -> ReportData:
     """Group runs.
 
@@ -196,9 +222,11 @@ def gather(
         missing: sentences on what is missing.
         target: a value of the metric as it is recorded, such as 0.86 for 86 %.
         margin: a difference of the metric as it is shown, such as 0.5 for half a point.
+        baseline: the name of the implementation that the others are compared with.
 
     Raises:
-        ValueError: the runs are of different tasks, none of them shows a result, or the target is no fraction of 1.
+        ValueError: the runs are of different tasks, none of them shows a result, the target is no fraction of 1, or
+            the baseline is unknown.
     """
     if len(tasks := sorted({run.config["task"] for run in runs})) > 1:
         raise ValueError(f"A report covers one task, but got runs of {', '.join(tasks)}. Pass the runs of one task.")
@@ -207,10 +235,13 @@ def gather(
         raise ValueError(f"target must be {expected}, but got {target:g}")
     results, untuned = split_tuning(runs)
     groups, duplicates = drop_duplicates(group_runs(results))
+    names = list(dict.fromkeys(group.implementation for group in groups))
+    if baseline not in (None, *names):
+        raise ValueError(f"--baseline must be one of {', '.join(map(repr, names))}, but got {baseline!r}")
     edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
     notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *filter(None, edges)]
     notes += describe_samples(results)
-    return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin)
+    return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin, baseline)
 
 
 def group_runs(runs: list[Run]) -> list[Group]:
@@ -244,7 +275,8 @@ def find_gaps(groups: list[Group]) -> list[str]:
         if not run.finished:
             messages.append(f"{run.folder}: {len(run.records)} of {run.config['epochs']} epochs are done")
         if run.norms_or_reason is None:
-            without_norms.append(str(run.folder))
+            if not any(record.get("dispersion") for record in run.records):
+                without_norms.append(str(run.folder))
             continue
         if isinstance(run.norms_or_reason, str):
             messages.append(run.norms_or_reason)
@@ -254,7 +286,7 @@ def find_gaps(groups: list[Group]) -> list[str]:
             messages.append(f"{run.folder}: no norms were recorded for the epochs {', '.join(map(str, lost))}")
     if without_norms:
         folders = first_few(without_norms)
-        messages.append(f"no norms were recorded, so the dispersion of single tensors is unknown: {folders}")
+        messages.append(f"no norms were recorded, so the dispersion is unknown: {folders}")
     for group in groups:
         names = sorted({shown_name(run.config["algorithm"]) for run in group.runs})
         if len(names) > 1:
@@ -369,6 +401,17 @@ def chosen_rate(runs: list[Run]) -> Any:
 def learning_rate(run: Run) -> Any:
     """Return the learning rate of one replica."""
     return configuration.flat(run.config).get("lr.base")
+
+
+def peak_learning_rate(run: Run) -> float | None:
+    """Return the learning rate after scaling and warmup, or None if it is not recorded."""
+    scaling = configuration.flat(run.config).get("lr.scaling", "linear")
+    if scaling == "neighbors" and run.has_graph:
+        # The graph decides the factor, so only the records know it.
+        peak = float(np.fmax.reduce(run.values("lr")))
+        return peak if math.isfinite(peak) else None
+    base = learning_rate(run)
+    return base * recipe.SCALING[scaling](run.config["n"]) if base and scaling in recipe.SCALING else None
 
 
 def describe_samples(runs: Sequence[Run]) -> list[str]:

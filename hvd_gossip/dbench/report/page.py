@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,8 +17,8 @@ from hvd_gossip.dbench.report import (
     connections,
     curves,
     dispersion,
+    final_scores,
     scaling,
-    significance,
     summary,
     time_to_target,
     times,
@@ -25,16 +27,15 @@ from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.train import config as configuration
 from hvd_gossip.utils.plotting import to_image
-from hvd_gossip.utils.tables import Rows, html_table, write_csv
+from hvd_gossip.utils.tables import Rows, html_table, latex_table, write_csv
 
 __all__ = ["PAGE", "write"]
 
-FIRST_PLOTS = (scaling.plot_metric, scaling.plot_time, claims.plot)
-"""Those that stand with the answer."""
 PLOTS = (
-    *FIRST_PLOTS,
+    scaling.plot_differences,
+    claims.plot,
+    scaling.plot_metric,
     curves.plot_epochs,
-    curves.plot_costs,
     connections.plot,
     connections.plot_epochs,
     dispersion.plot,
@@ -43,17 +44,21 @@ PLOTS = (
     dispersion.plot_ranks,
     curves.plot_feedback,
     curves.plot_neighbors,
+    scaling.plot_time,
+    curves.plot_costs,
     times.plot_step,
     times.plot_pace,
 )
 """The functions that draw the panels, in the order of the page."""
 PAGE = "report.html"
+ABSOLUTE_FOLDERS = re.compile(r"(?<![^\s=('\[])~?(/[^\s/]+)+/(?=[^\s/])")
+"""The folders of an absolute path within a text."""
 
 
 def write(
     data: ReportData, folder: Path, format: str = "png", progress: Callable[[str], None] = lambda text: None
 ) -> Path:
-    """Write `report.html` with a PNG and a CSV file for each plot and table, and return the path of the page.
+    """Write `report.html` with its plots and tables as PNG, CSV and LaTeX files, and return the path of the page.
 
     Args:
         data: the runs.
@@ -66,8 +71,13 @@ def write(
     """
     tables = {
         "summary": summary.numbers(data),
-        "significance": significance.numbers(data),
+        "significance": final_scores.numbers(data),
         "runs": summary.run_rows(data),
+    }
+    printed = {
+        "results": final_scores.table(data),
+        "summary": summary.table(data),
+        "time_to_target": summary.ranking(data),
     }
     panels: list[Panel] = []
     images: dict[str, bytes] = {}
@@ -75,13 +85,15 @@ def write(
         folder.mkdir(parents=True, exist_ok=True)
         for name, rows in tables.items():
             write_csv(folder / f"{name}.csv", rows)
+        for name, rows in printed.items():
+            (folder / f"{name}.tex").write_text(latex_table(rows), encoding="utf-8")
         for number, plot in enumerate(PLOTS, start=1):
             panel = plot(data)
-            panels.append(panel)
-            progress(f"plot {number}/{len(PLOTS)}: {panel.title}")
             write_csv(folder / f"{panel.name}.csv", panel.rows)
             if panel.figure is None:
                 continue
+            panels.append(panel)
+            progress(f"plot {number}/{len(PLOTS)}: {panel.title}")
             images[panel.name] = to_image(panel.figure, dpi=110, margin=0.1)
             (folder / f"{panel.name}.png").write_bytes(images[panel.name])
             if format != "png":
@@ -98,25 +110,31 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
         loader=PackageLoader("hvd_gossip.dbench.report", "."), autoescape=True, undefined=StrictUndefined,
         trim_blocks=True, lstrip_blocks=True,
     )  # fmt: skip
-    differences = significance.table(data)
     common, differing = configurations(data)
     encoded = {name: base64.b64encode(image).decode() for name, image in images.items()}
+    root = os.path.commonpath([run.folder.absolute().parent for run in (*data.runs, *data.untuned)])
+
+    def without_paths(value: Any) -> str:
+        # A page is passed on to others, who should not see how its author's disk is laid out.
+        return ABSOLUTE_FOLDERS.sub("", str(value).replace(f"{root}/", ""))
+
+    environment.filters["without_paths"] = without_paths
     return environment.get_template("page.html.j2").render(
         html_table=html_table,
-        title=f"{data.first_run.config['task']}: {', '.join(f'{n:,}' for n in data.scales)} replicas",
+        title=f"{Path(data.first_run.config['task']).name}: {', '.join(f'{n:,}' for n in data.scales)} replicas",
         facts=facts(data),
-        answer=time_to_target.sentences(data),
+        answer=final_scores.sentences(data),
+        results=final_scores.table(data),
+        explanation=final_scores.explanation(data),
         claims=claims.answers(data),
+        times=time_to_target.sentences(data),
         ranking=summary.ranking(data),
-        first=len(FIRST_PLOTS),
         missing=data.missing,
         summary=summary.table(data),
-        differences=differences,
-        differences_text=significance.explanation(data, differences),
         panels=[(panel, encoded.get(panel.name)) for panel in panels],
         decisions=curves.decisions(data),
         common=common,
-        differing=differing,
+        differing=[{name: without_paths(value) for name, value in row.items()} for row in differing],
         untuned=len(data.untuned),
         version=__version__,
     )

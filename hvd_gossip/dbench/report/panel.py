@@ -37,7 +37,7 @@ class Panel:
         name: name of its PNG and CSV files.
         title: heading above the figure.
         caption: text below the figure.
-        figure: the figure, or None where there is nothing to draw, which the caption explains.
+        figure: the figure, or None if there is nothing to draw. The page then leaves the panel out.
         rows: the numbers in the figure.
     """
 
@@ -46,6 +46,11 @@ class Panel:
     caption: str
     figure: Figure | None
     rows: Rows
+
+    @classmethod
+    def empty(cls, name: str, rows: Rows | None = None) -> Panel:
+        """Return a panel that has only its CSV file."""
+        return cls(name, "", "", None, rows or [])
 
 
 def grid_by_scale(lines: int, scales: int) -> tuple[Figure, Any]:
@@ -59,7 +64,7 @@ def grid_by_scale(lines: int, scales: int) -> tuple[Figure, Any]:
     return figure, axes.reshape(-1, 1)[:lines]
 
 
-def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> tuple[Figure, Rows]:
+def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> tuple[Figure | None, Rows]:
     """Plot quantities against the epoch or the layer, with a column for each scale and a row for each quantity.
 
     Args:
@@ -68,33 +73,41 @@ def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> 
         x: what the second axis of the values counts, from 1: "epoch" or "layer".
 
     Returns:
-        The figure and its numbers.
+        The figure and its numbers. Quantities without anything to draw are left out, and without any, the figure.
     """
+    rows: Rows = []
+    drawn = []
+    for name, value, scale in lines:
+        curves = [(group, group.curves(value)) for n in data.scales for group in data.groups_at(n)]
+        for group, values in curves:
+            rows += curve_rows(group, name, np.arange(1, values.shape[1] + 1), values, x)
+        if any((values > 0 if scale == "log" else np.isfinite(values)).any() for _, values in curves):
+            drawn.append((name, value, scale))
+    return draw_by_scale(data, drawn, x) if drawn else None, rows
+
+
+def draw_by_scale(data: ReportData, lines: Sequence[Line], x: str) -> Figure:
     figure, axes = grid_by_scale(len(lines), len(data.scales))
     single = len(data.scales) == 1
-    rows: Rows = []
     for line, (name, value, scale) in enumerate(lines):
-        positive = False
         for column, n in enumerate(data.scales):
             axis, longest = axes[line, column], 1
             for group in data.groups_at(n):
                 values = group.curves(value)
                 longest = max(longest, values.shape[1])
-                positive |= bool((values > 0).any())
                 epochs = np.arange(1, values.shape[1] + 1)
                 draw_band(axis, group, epochs, np.where(values > 0, values, np.nan) if scale == "log" else values)
-                rows += curve_rows(group, name, epochs, values, x)
             label_axis(axis, name if column == 0 else "", x if single or line == len(lines) - 1 else "")
             # All plots show the same epochs, also where the first or last ones have no value.
             axis.set_xlim(1 - 0.04 * longest, 1.04 * longest)
             whole_ticks(axis)
         # The plots of a row share their vertical axis, so setting it once is enough.
-        axes[line, 0].set_yscale(scale if positive else "linear")
+        axes[line, 0].set_yscale(scale)
         plain_log_ticks(axes[line, 0].yaxis)
     for axis, n in zip(axes[0], data.scales, strict=True):
         (figure.suptitle if single else axis.set_title)(f"n = {n:,}", fontsize=11)
     legend(figure)
-    return figure, rows
+    return figure
 
 
 def draw_band(axis: Any, group: Group, x: np.ndarray, values: np.ndarray) -> None:

@@ -1,4 +1,4 @@
-"""The first plots of a report: the metric against the number of replicas, and the time to the target."""
+"""The main plots of a report: differences from the baseline, the metric by scale, and the time to the target."""
 
 from __future__ import annotations
 
@@ -8,33 +8,68 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.dbench.compare import format_seconds
+from hvd_gossip.dbench.report import final_scores
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.report.time_to_target import Arrival, arrivals, target_at
+from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.seed_noise import Estimate
 from hvd_gossip.utils.plotting import MARKERS, blank_figure, draw_curve, label_axis, legend, style
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["draw_metric", "plot_metric", "plot_time"]
+__all__ = ["draw_metric", "plot_differences", "plot_metric", "plot_time"]
+
+
+def plot_differences(data: ReportData) -> Panel:
+    """Plot each difference from the baseline with its interval, with a plot for each scale."""
+    scales = {n: found for n in data.scales if (found := final_scores.comparisons(data, n))}
+    if not scales:
+        return Panel.empty("differences")
+    heights = [len(found) + 2 for found in scales.values()]
+    figure = blank_figure(8.0, 0.28 * sum(heights) + 0.7)
+    axes = figure.subplots(len(scales), squeeze=False, height_ratios=heights)[:, 0]
+    rows: Rows = []
+    for axis, (n, found) in zip(axes, scales.items(), strict=True):
+        found.sort(key=lambda comparison: -comparison.gain.value)
+        axis.axvline(0, color="0.3", linewidth=1)
+        axis.axvspan(-found[0].margin, found[0].margin, color="0.9", zorder=0)
+        for place, (group, _, difference, _) in enumerate(found):
+            value, low, high = difference.interval
+            draw_curve(axis, group.number, group.implementation, [value], [place], markersize=7)
+            axis.hlines(place, low, high, color=style(group.number)["color"])
+            rows.append({"implementation": group.implementation, "n": n, "difference": value, "low": low, "high": high})
+        label_axis(axis, "", "")
+        axis.set_yticks(range(len(found)), [comparison.group.implementation for comparison in found])
+        axis.set_ylim(len(found) - 0.4, -0.6)
+        axis.set_title(f"n = {n:,}", fontsize=11)
+    unit = " (points)" * data.first_run.in_percent
+    axes[-1].set_xlabel(f"final {data.first_run.metric} minus that of {data.baseline}{unit}")
+    caption = "The differences of the first table, with their intervals. The gray band is the margin."
+    return Panel("differences", "Differences from the baseline", caption, figure, rows)
 
 
 def plot_metric(data: ReportData) -> Panel:
     """Plot the final metric against the number of replicas."""
+    rows: Rows = []
+    for group in data.groups:
+        mean = Estimate(group.mean(Run.final_metric))
+        if group.has_results:
+            mean = data.noise(group.n).estimate({group.key: 1.0})
+        row = {"implementation": group.implementation, "n": group.n, "seeds": len(group.runs)}
+        rows.append(
+            row | {data.first_run.metric_title: mean.value, "low": mean.interval.low, "high": mean.interval.high}
+        )
+    if len(data.scales) == 1:
+        return Panel.empty("scaling", rows)
     figure = blank_figure(9.5, 4.4)
     draw_metric(figure.subplots(), data.groups)
     legend(figure)
-    rows: Rows = []
-    for group in data.groups:
-        mean, low, high = group.final_interval()
-        row = {"implementation": group.implementation, "n": group.n, "seeds": len(group.runs)}
-        rows.append(row | {data.first_run.metric_title: mean, "low": low, "high": high})
     caption = (
         f"Final test {data.first_run.metric} of the averaged model: the mean over seeds, with a bar from the worst "
-        "seed to the best. Bars can overlap even if runs with the same seed differ clearly; see the differences from "
-        "the baseline. The tables give 95 % intervals instead."
+        "seed to the best."
     )
-    return Panel(
-        "scaling", f"{data.first_run.metric.capitalize()} against the number of replicas", caption, figure, rows
-    )
+    title = f"{data.first_run.metric.capitalize()} against the number of replicas"
+    return Panel("scaling", title, caption, figure, rows)
 
 
 def draw_metric(axis: Any, groups: list[Group]) -> None:
@@ -76,7 +111,9 @@ def plot_time(data: ReportData) -> Panel:
                  "seeds": len(arrival.seconds), "reached": arrival.reached, "seconds": seconds, "low": low,
                  "high": high}
             )  # fmt: skip
-    axes[-1].set_xlabel("modelled seconds" if data.first_run.is_modelled else "seconds")
+    if not any(math.isfinite(arrival.at_least) for found in ranked.values() for arrival in found):
+        return Panel.empty("time_to_target", rows)
+    axes[-1].set_xlabel("modeled seconds" if data.first_run.is_modelled else "seconds")
     caption = (
         "Time to accuracy: the seconds until the averaged model first reaches the target, interpolated linearly "
         "between evaluations. The plot shows the geometric mean over seeds with its 95 % interval. An arrow marks "

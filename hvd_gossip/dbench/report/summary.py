@@ -9,12 +9,12 @@ import numpy as np
 from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, format_seconds, seconds_per_epoch
 from hvd_gossip.dbench.report.connections import gini
 from hvd_gossip.dbench.report.curves import MEGABYTES, costs_so_far
-from hvd_gossip.dbench.report.groups import Group, ReportData, learning_rate
+from hvd_gossip.dbench.report.groups import Group, ReportData, learning_rate, peak_learning_rate
 from hvd_gossip.dbench.report.time_to_target import arrivals, duration_of, seconds_to, target_at
 from hvd_gossip.dbench.runs import Run, experiment_name, validation_score
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["mean_and_deviation", "numbers", "ranking", "run_rows", "table"]
+__all__ = ["mean_and_deviation", "numbers", "ranking", "run_rows", "seeds", "table"]
 
 MODELS = {"averaged model": "", "mean of replicas": "_mean", "worst replica": "_worst"}
 """What is evaluated, with its suffix in `Run.metric_values`."""
@@ -35,20 +35,9 @@ def ranking(data: ReportData) -> Rows:
                 "epochs": max(len(run.records) for run in group.runs),
                 "s to target": "" if math.isnan(arrival.at_least) else over + format_seconds(arrival.at_least),
                 "/ soonest": "" if math.isnan(ratio) else f"{over}{ratio:.2f}",
-                f"final {data.first_run.metric_title}": data.first_run.format(group.final_interval().estimate),
-                "95 % interval": interval_text(group),
+                f"final {data.first_run.metric_title}": data.first_run.format(group.mean(Run.final_metric)),
             })  # fmt: skip
     return rows
-
-
-def interval_text(group: Group) -> str:
-    """Return the interval of the final metric, or the reason why several seeds give none."""
-    interval = group.final_interval()
-    if len(group.runs) == 1 or not math.isfinite(interval.estimate):
-        return ""
-    if group.has_equal_results:
-        return "all seeds equal"
-    return interval.text(group.runs[0].format) or "too few seeds"
 
 
 def run_rows(data: ReportData) -> Rows:
@@ -82,6 +71,7 @@ def run_row(implementation: str | None, run: Run, target: float) -> dict[str, ob
         "target": target,
         "seconds to target": seconds_to(run, target),
         "folder": str(run.folder),
+        "peak learning rate": peak_learning_rate(run),
     }
 
 
@@ -100,14 +90,14 @@ def target_name(data: ReportData) -> str:
 def table_row(data: ReportData, group: Group) -> dict[str, str | int]:
     """Return the row of one group."""
     title = data.first_run.metric_title
-    rates = dict.fromkeys(learning_rate(run) for run in group.runs)
+    rates = dict.fromkeys(peak_learning_rate(run) for run in group.runs)
     return {
         "n": group.n,
         "implementation": group.implementation,
         "seeds": seeds(group),
         **{f"{title}, {model}": mean_and_deviation(group, suffix) for model, suffix in MODELS.items()},
         **costs_to_target(data, group),
-        "learning rate": ", ".join(f"{rate:g}" for rate in rates if rate is not None),
+        "peak learning rate": ", ".join(f"{rate:.3g}" for rate in rates if rate is not None),
         "bytes per step and replica": format_bytes(float(np.mean([bytes_per_step(run) for run in group.runs]))),
         "seconds per epoch": format_seconds(float(np.mean([seconds_per_epoch(run) for run in group.runs]))),
     }
@@ -123,8 +113,12 @@ def number_row(data: ReportData, group: Group) -> dict[str, object]:
     title = data.first_run.metric_title
     metrics = {f"{title}, {model}": over_seeds(group, suffix) for model, suffix in MODELS.items()}
     rates = {learning_rate(run) for run in group.runs}
+    # The learning rate of one replica keeps its place among the columns, and the peak comes last.
+    columns = (name.removeprefix("peak ") for name in table_row(data, group))
     return {
-        **table_row(data, group),
+        **dict.fromkeys(columns),
+        "n": group.n,
+        "implementation": group.implementation,
         "seeds": len(group.runs),
         **{name: mean for name, (mean, _) in metrics.items()},
         "learning rate": rates.pop() if len(rates) == 1 else None,
@@ -133,6 +127,7 @@ def number_row(data: ReportData, group: Group) -> dict[str, object]:
         **{f"{name}, standard deviation": deviation for name, (_, deviation) in metrics.items()},
         **numbers_to_target(data, group),
         **incidents(group),
+        "peak learning rate": peak_learning_rate(group.runs[0]),
     }
 
 
@@ -156,13 +151,12 @@ def incidents(group: Group) -> dict[str, int]:
 def over_seeds(group: Group, suffix: str) -> tuple[float, float]:
     """Return the mean of the final metric and its standard deviation, which is NaN where there is none."""
     values = np.array(group.final_metrics(suffix))
-    return float(values.mean()), float(values.std(ddof=1)) if len(values) > 1 and np.isfinite(
-        values
-    ).all() else math.nan
+    has_deviation = len(values) > 1 and np.isfinite(values).all()
+    return float(values.mean()), float(values.std(ddof=1)) if has_deviation else math.nan
 
 
 def mean_and_deviation(group: Group, suffix: str = "") -> str:
-    """Return the mean and the standard deviation over seeds of the final metric, as `mean ± deviation`.
+    """Return the mean and the standard deviation over seeds of the final metric, as `mean (deviation)`.
 
     Args:
         group: the runs.
@@ -171,7 +165,7 @@ def mean_and_deviation(group: Group, suffix: str = "") -> str:
     run, (mean, deviation) = group.runs[0], over_seeds(group, suffix)
     if not any(other.has_metric(suffix) for other in group.runs):
         return ""
-    return run.format(mean) if math.isnan(deviation) else f"{run.format(mean)} ± {run.format(deviation)}"
+    return run.format(mean) if math.isnan(deviation) else f"{run.format(mean)} ({run.format(deviation)})"
 
 
 def costs_to_target(data: ReportData, group: Group) -> dict[str, str]:

@@ -1,19 +1,19 @@
-"""The answer of a report: which implementation reaches the target soonest, and whether the seeds can tell."""
+"""Time to accuracy: which implementation reaches the target soonest, and whether the seeds can tell."""
 
 from __future__ import annotations
 
 import math
-from itertools import combinations
 from typing import NamedTuple
 
 import numpy as np
 
-from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.compare import format_seconds
-from hvd_gossip.dbench.differences import differences
 from hvd_gossip.dbench.modelled_time import describe_machine
-from hvd_gossip.dbench.report.groups import Group, ReportData, weighted_sum
+from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise
+from hvd_gossip.dbench.report.phrases import names_of, quoted
 from hvd_gossip.dbench.runs import Run, data_differences, score
+from hvd_gossip.dbench.seed_noise import SeedNoise
+from hvd_gossip.dbench.statistics import Interval
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.utils.plotting import counted
 
@@ -21,10 +21,9 @@ __all__ = ["Arrival", "Target", "arrivals", "duration_of", "leaders", "seconds_t
 
 SLACK = 2
 """Standard deviations over seeds by which a target that follows from the baseline is easier than its worst result."""
-MAX_NAMES_LENGTH = 70
-"""Characters of a list of implementations in a sentence; the table below it names all."""
 UNCLEAR = "No clear difference"
 UNTIMED = "No time available"
+UNFINISHED = "Not finished"
 TOO_SHORT = "Ended too early to compare (use equal_time)"
 
 
@@ -46,10 +45,12 @@ class Arrival(NamedTuple):
     Attributes:
         group: the runs.
         seconds: of each; NaN for one that has not.
+        interval: their geometric mean, since times are compared by ratios; NaN unless all have.
     """
 
     group: Group
     seconds: list[float]
+    interval: Interval = Interval(math.nan, math.nan, math.nan)
 
     @property
     def reached(self) -> int:
@@ -60,11 +61,6 @@ class Arrival(NamedTuple):
     def is_complete(self) -> bool:
         """Whether all have."""
         return self.reached == len(self.seconds)
-
-    @property
-    def interval(self) -> statistics.Interval:
-        """The geometric mean of the seconds, since they are compared by ratios; NaN unless all have."""
-        return statistics.geometric_mean(self.seconds)
 
     def logarithms(self) -> dict[int, float]:
         """Return by seed the logarithm of the seconds; of a run that has not reached it, of all that it took."""
@@ -121,63 +117,50 @@ def target_at(data: ReportData, n: int) -> Target:
 
 def arrivals(data: ReportData, n: int) -> list[Arrival]:
     """Return the groups of a scale, the soonest first; then those that miss the target, by their final metric."""
-    target, run = target_at(data, n).value, data.first_run
+    target = target_at(data, n).value
     found = [Arrival(group, [seconds_to(run, target) for run in group.runs]) for group in data.groups_at(n)]
+    noise = time_noise(found)
+
+    def with_interval(arrival: Arrival) -> Arrival:
+        if not arrival.is_complete:
+            return arrival
+        logarithms = noise.estimate({arrival.group.key: 1.0}).interval
+        return arrival._replace(interval=Interval(*np.exp(logarithms).tolist()))
 
     def order(arrival: Arrival) -> tuple[float, float]:
-        final = score(float(np.mean(arrival.group.final_metrics())), run.higher_is_better)
-        return arrival.interval.estimate if arrival.is_complete else math.inf, -final
+        return arrival.at_least if arrival.is_complete else math.inf, -arrival.group.quality
 
-    return sorted(found, key=order)
+    return sorted(map(with_interval, found), key=order)
 
 
-def leads(ranked: dict[int, list[Arrival]]) -> set[tuple[int, str, str]]:
-    """Return each scale with two implementations of which the first is sooner by more than chance.
-
-    All pairs are tested together, since it is not known beforehand which one wins.
-    """
-    pairs = [
-        (n, one, other)
-        for n, found in ranked.items()
-        for one, other in combinations([a for a in found if len(a.seconds) > 1 and math.isfinite(a.at_least)], 2)
-        if one.is_complete
-    ]
-    tests = differences([(one.logarithms(), other.logarithms()) for _, one, other in pairs])
-    return {
-        (n, one.group.implementation, other.group.implementation)
-        for (n, one, other), found in zip(pairs, tests, strict=True)
-        if found.significant and found.test.interval.estimate < 0
-    }
+def time_noise(found: list[Arrival]) -> SeedNoise[Key]:
+    """Return the statistical model of the logarithms of the times."""
+    return SeedNoise({arrival.group.key: arrival.logarithms() for arrival in found if math.isfinite(arrival.at_least)})
 
 
 def leaders(ranked: dict[int, list[Arrival]]) -> dict[int, list[Arrival]]:
     """Return for each scale the fastest implementation and those tied with it; none if the target is missed."""
-    certain = leads(ranked)
-    found = {}
-    for n, (first, *others) in ranked.items():
-        if first.is_complete:
-            found[n] = [first, *others_by_verdict(n, [first, *others], certain).get(UNCLEAR, [])]
-    return found
+    return {
+        n: [found[0], *others_by_verdict(found).get(UNCLEAR, [])] for n, found in ranked.items() if found[0].is_complete
+    }
 
 
-def others_by_verdict(n: int, ranked: list[Arrival], certain: set[tuple[int, str, str]]) -> dict[str, list[Arrival]]:
+def others_by_verdict(ranked: list[Arrival]) -> dict[str, list[Arrival]]:
     """Group all implementations but the fastest by how they compare with it."""
-    first, *others = ranked
+    times = time_noise(ranked)
+    finals = final_noise([arrival.group for arrival in ranked])
     verdicts: dict[str, list[Arrival]] = {}
-    for other in others:
-        is_behind = (n, first.group.implementation, other.group.implementation) in certain
-        verdicts.setdefault(verdict(ranked, other, is_behind), []).append(other)
+    for other in ranked[1:]:
+        verdicts.setdefault(verdict(ranked[0], other, times, finals), []).append(other)
     return verdicts
 
 
 def sentences(data: ReportData) -> list[str]:
     """Return a short answer for each scale, and a sentence on the machine."""
-    ranked = {n: arrivals(data, n) for n in data.scales}
-    certain = leads(ranked)
-    return [*(sentence(data, n, found, certain) for n, found in ranked.items()), describe_machine(data.runs)]
+    return [*(sentence(data, n, arrivals(data, n)) for n in data.scales), describe_machine(data.runs)]
 
 
-def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple[int, str, str]]) -> str:
+def sentence(data: ReportData, n: int, ranked: list[Arrival]) -> str:
     """Return the answer at one scale."""
     first = ranked[0]
     target = target_at(data, n)
@@ -188,45 +171,44 @@ def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple
         return f"{start}, no run has a time."
     if not first.is_complete:
         return f"{start}, no implementation reaches {target.text} with every seed."
-    verdicts = others_by_verdict(n, ranked, certain)
+    verdicts = others_by_verdict(ranked)
+    is_open = bool(verdicts.keys() & {UNTIMED, UNFINISHED, TOO_SHORT})
     tied = verdicts.pop(UNCLEAR, [])
-    parts = describe_tie([first, *tied], target) if tied else describe_first(data, ranked, target)
+    parts = describe_tie([first, *tied], target) if tied else describe_first(data, ranked, target, is_open)
     parts[0] = f"{start}, {parts[0]}"
-    parts += [f"{text}: {names_of(members)}" for text, members in verdicts.items()]
+    parts += [f"{text}: {arrival_names(members)}" for text, members in verdicts.items()]
     return ". ".join([*parts, *caveats(ranked)]) + "."
 
 
-def describe_first(data: ReportData, ranked: list[Arrival], target: Target) -> list[str]:
-    """Return the sentences on an implementation that no other one is tied with."""
+def describe_first(data: ReportData, ranked: list[Arrival], target: Target, is_open: bool) -> list[str]:
+    """Return the sentences on an implementation that no other one is tied with; `is_open` if one may be faster."""
     first, *others = ranked
     seconds = first.interval.estimate
-    is_open = any(verdict(ranked, other, is_behind=True) in (UNTIMED, TOO_SHORT) for other in others)
     soonest = " soonest," if others and not is_open else ""
     text = f"{quoted(first.group.implementation)} reaches {target.text}{soonest} in {format_seconds(seconds)} s"
     if interval := first.interval.text(format_seconds):
         text += f" (95 % interval: {interval})"
     for other in others:
         if other.group.implementation == data.baseline and other.at_least > seconds:
-            share = f"{'' if other.is_complete else 'less than '}{seconds / other.at_least:.2g}"
+            share = f"{'' if other.is_complete else 'less than '}{100 * seconds / other.at_least:.3g} %"
             return [text, f"That is {share} of the time of {quoted(data.baseline)}"]
     return [text]
 
 
 def describe_tie(tied: list[Arrival], target: Target) -> list[str]:
     """Return the sentences on implementations whose order the seeds cannot tell."""
-    parts = [f"there is no clear difference in the time to {target.text}"]
     counts = [len(arrival.seconds) for arrival in tied]
     seeds = counted(max(counts), "seed")
     if min(counts) < max(counts):
         seeds = f"{min(counts)} to {seeds}"
     # In the order of the experiment, because the order of their times may be chance.
     members = sorted(tied, key=lambda arrival: arrival.group.number)
-    parts.append(f"{seeds} cannot separate {names_of(members)}")
+    text = f"{seeds} cannot separate {arrival_names(members)} in the time to {target.text}"
     if missed := [arrival for arrival in members if not arrival.is_complete]:
-        parts[-1] += f", although {names_of(missed)} missed the target"
+        text += f", although {arrival_names(missed)} missed the target"
         if any(arrival.reached for arrival in missed):
-            parts[-1] += " with at least one seed"
-    return parts
+            text += " with at least one seed"
+    return [text]
 
 
 def caveats(ranked: list[Arrival]) -> list[str]:
@@ -243,40 +225,31 @@ def caveats(ranked: list[Arrival]) -> list[str]:
     return found
 
 
-def names_of(members: list[Arrival]) -> str:
-    """Return the names of implementations, or their number if the list would be long."""
-    *leading, last = (quoted(arrival.group.implementation) for arrival in members)
-    names = f"{', '.join(leading)} and {last}" if leading else last
-    return names if len(names) <= MAX_NAMES_LENGTH else counted(len(members), "implementation")
+def arrival_names(members: list[Arrival]) -> str:
+    return names_of([arrival.group for arrival in members])
 
 
-def quoted(name: str) -> str:
-    """Return a name as it can stand in a sentence; those made of algorithm and graph have commas."""
-    return f"'{name}'" if "," in name else name
-
-
-def verdict(ranked: list[Arrival], other: Arrival, is_behind: bool) -> str:
+def verdict(first: Arrival, other: Arrival, times: SeedNoise[Key], finals: SeedNoise[Key]) -> str:
     """Return what can be said of another implementation beside the soonest one."""
-    first = ranked[0]
-    if any(run.diverged for run in other.group.runs) and not other.is_complete:
+    if other.group.has_diverged and not other.is_complete:
         return "Diverged"
     if math.isnan(other.at_least):
         return UNTIMED
-    if not other.is_complete and other.at_least < 0.9 * first.interval.estimate:
-        return TOO_SHORT
+    is_slower = times.difference(other.group.key, first.group.key).interval.low > 0
     if other.is_complete:
-        return "Significantly slower" if is_behind else UNCLEAR
+        return "Clearly slower" if is_slower else UNCLEAR
+    if other.group.unfinished and not is_slower:
+        return UNFINISHED
+    if other.at_least < 0.9 * first.interval.estimate:
+        return TOO_SHORT
     # A run that misses the target counts with the time that it had, which hides a large gap between equally long runs.
-    if not is_behind and not ends_worse(ranked, other):
+    if not is_slower and not ends_worse(first.group, other.group, finals):
         return UNCLEAR
-    return "Clearly behind and missed the target" + (" with some seeds" if other.reached else "")
+    return "Missed the target" + (" with some seeds" if other.reached else "")
 
 
-def ends_worse(ranked: list[Arrival], other: Arrival) -> bool:
+def ends_worse(first: Group, other: Group, finals: SeedNoise[Key]) -> bool:
     """Return whether the final metric of another group is worse than that of the first by more than chance."""
-    pair = [ranked[0].group, other.group]
-    if not all(math.isfinite(value) for group in pair for value in group.final_metrics()):
+    if not first.has_results or not other.has_results:
         return False
-    sign = 1 if other.group.runs[0].higher_is_better else -1
-    lead = weighted_sum(pair, [sign, -sign], [arrival.group for arrival in ranked])
-    return lead.low > 0
+    return finals.difference(first.key, other.key).times(first.sign).interval.low > 0

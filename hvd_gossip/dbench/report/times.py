@@ -59,6 +59,8 @@ def plot_step(data: ReportData) -> Panel:
     axis, left = figure.subplots(), np.zeros(len(labels))
     for number, name in enumerate(times[0]):
         widths = np.nan_to_num([parts[name] for parts in times])
+        if not widths.any():
+            continue
         axis.barh(range(len(labels)), widths, left=left, color=COLORS[number], label=name)
         left += widths
     axis.set_yticks(range(len(labels)), labels)
@@ -98,7 +100,7 @@ def plot_pace(data: ReportData) -> Panel:
     """Plot how fast each replica was, and how long it waited."""
     groups = [(group, values) for group in data.groups if (values := totals(group))]
     if not groups:
-        return Panel("pace", PACE_TITLE, "No plot: no run has recorded the pace of its replicas.", None, [])
+        return Panel.empty("pace")
     figure = blank_figure(11, 3.8)
     axes = figure.subplots(1, 2)
     for number, (group, values) in enumerate(groups):

@@ -1,0 +1,95 @@
+"""What else differs between the runs that a verdict compares: steps, batches, other options and tuning."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, Group, ReportData, learning_rate, peak_learning_rate
+from hvd_gossip.dbench.report.phrases import listed, names_of
+from hvd_gossip.dbench.runs import Run, experiment_name
+from hvd_gossip.train import config as configuration
+
+__all__ = ["batch_size", "describe", "describe_tuning", "held_equal", "steps"]
+
+METHOD_OPTIONS = ("graph", "algorithm", "allreduce_backend", "compression", "group_size", "fit_to_link")
+"""Options that make up the methods that are compared."""
+COVERED_OPTIONS = ("epochs", "data.batch_size", "lr.base", "channels_last")
+"""Options that the sentences cover in other words, or that change only the rounding."""
+
+
+def describe(data: ReportData, groups: Sequence[Group]) -> str:
+    """Return two sentences: on the steps, batches and other options of finished groups, and on their tuning."""
+    return f"{describe_training(groups)} {describe_tuning(data, groups)}"
+
+
+def steps(run: Run) -> int:
+    """Return the steps that a replica has taken."""
+    return int(run.records[-1]["step"])
+
+
+def batch_size(run: Run) -> int | None:
+    """Return the batch size of one replica."""
+    size: int | None = run.config.get("data", {}).get("batch_size")
+    return size
+
+
+def held_equal(groups: Sequence[Group]) -> str:
+    """Return what groups were given the same of: "epochs", "steps", "bytes", "time" or "nothing"."""
+    runs = [run for group in groups for run in group.runs]
+    budgets = {(run.folder.parent, run.experiment.budget) if experiment_name(run) else None for run in runs}
+    if len(budgets) == 1 and (found := budgets.pop()) and found[1] != "epochs":
+        return found[1] + " on another machine" * (found[1] == "time" and any(run.info.get("retimed") for run in runs))
+    return "epochs" if len({run.config["epochs"] for run in runs}) == 1 else "nothing"
+
+
+def describe_training(groups: Sequence[Group]) -> str:
+    runs = [run for group in groups for run in group.runs]
+    counts = sorted(set(map(steps, runs)))
+    sizes = sorted({size for run in runs if (size := batch_size(run))})
+    differing = [
+        f"{name} ({values[0]:,} to {values[-1]:,})"
+        for name, values in {"steps": counts, "batch size": sizes}.items()
+        if len(values) > 1
+    ]
+    differing += differing_options(runs)
+    if differing:
+        budget = held_equal(groups)
+        given = "" if budget in ("epochs", "steps", "nothing") else f"were given equal {budget}, and "
+        return f"These runs {given}also differ in {listed(differing)}."
+    batches = f" with batches of {sizes[0]:,}" if sizes else ""
+    return f"All take {counts[0]:,} steps{batches}."
+
+
+def differing_options(runs: Sequence[Run]) -> list[str]:
+    """Return the names of other options that differ and affect what is learned."""
+    options = [configuration.flat(run.config) for run in runs]
+    ignored = (*VARYING_OPTIONS, *METHOD_OPTIONS, *COVERED_OPTIONS)
+    names = [name for name in options[0] if name not in ignored and not name.startswith("clock.")]
+    return [name for name in names if len({str(values.get(name)) for values in options}) > 1]
+
+
+def describe_tuning(data: ReportData, groups: Sequence[Group]) -> str:
+    """Return a sentence on how the learning rates of groups were chosen."""
+    searches = [searched_runs(data, group) for group in groups]
+    tuned = [group for group, search in zip(groups, searches, strict=True) if search]
+    if not tuned:
+        rates = {f"{rate:.3g}" for group in groups if (rate := peak_learning_rate(group.runs[0]))}
+        if len(rates) > 1:
+            return "Their peak learning rates differ, and the records show no tuning."
+        return "They share one learning rate, and the records show no tuning."
+    is_validated = all(any(run.is_validated for run in search) for search in searches if search)
+    samples = "validation data" if is_validated else "the test set"
+    if len(tuned) == len(groups):
+        return f"Each learning rate was tuned on {samples}."
+    return f"The learning rate was tuned on {samples} only for {names_of(tuned)}."
+
+
+def searched_runs(data: ReportData, group: Group) -> list[Run]:
+    """Return the runs that have tried other learning rates for a group."""
+
+    def identity(run: Run) -> tuple[object, ...]:
+        return run.folder.parent, experiment_name(run), run.config["n"]
+
+    first = group.runs[0]
+    others = (run for run in data.untuned if identity(run) == identity(first))
+    return [run for run in others if learning_rate(run) != learning_rate(first)]

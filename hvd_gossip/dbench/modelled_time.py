@@ -12,7 +12,7 @@ from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.dbench.step_costs import step_costs
+from hvd_gossip.dbench.step_costs import TRAFFIC_OPTIONS, step_costs
 from hvd_gossip.graphs.analysis.machine import describe_links, parse_links
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
@@ -20,7 +20,6 @@ from hvd_gossip.utils import spec_string
 
 __all__ = ["describe_machine", "machine_options", "mean_times", "on_machine"]
 
-TIMED_OPTIONS = ("graph", "algorithm", "compression", "overlap", "group_size", "failures", "fit_to_link", "n", "epochs")
 SAMPLED_STEPS = 32
 
 
@@ -114,15 +113,20 @@ def machine_options(runs: Sequence[Run]) -> dict[str, Any]:
 
 def timed_options(run: Run) -> TrainConfig:
     """Return the options of a run that its time depends on."""
-    options = {name: run.config[name] for name in TIMED_OPTIONS}
-    optimizer = OptimizerConfig(run.config["optimizer"]["name"], momentum=0.0)
-    return TrainConfig(**options, clock=clock_of(run), optimizer=optimizer)
+    options = {name: run.config[name] for name in (*TRAFFIC_OPTIONS, "epochs")}
+    options["optimizer"] = OptimizerConfig(**known_options(OptimizerConfig, run.config["optimizer"]))
+    options["clock"] = clock_of(run)
+    return TrainConfig(**options)
 
 
 def clock_of(run: Run) -> ClockConfig:
     """Return the options of the clock that a run is timed with."""
-    known = {field.name for field in dataclasses.fields(ClockConfig)}
-    return ClockConfig(**{name: value for name, value in run.config["clock"].items() if name in known})
+    return ClockConfig(**known_options(ClockConfig, run.config["clock"]))
+
+
+def known_options(group: type, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored options of a group without those that a later release has added."""
+    return {field.name: stored[field.name] for field in dataclasses.fields(group) if field.name in stored}
 
 
 def mean_times(run: Run) -> np.ndarray:

@@ -33,10 +33,15 @@ from hvd_gossip.train.backends.clocks import attach_clock, event_simulator
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OptimizerConfig, TrainConfig
 
-__all__ = ["StepCost", "step_costs"]
+__all__ = ["TRAFFIC_OPTIONS", "StepCost", "step_costs"]
 
 MIN_STEPS, WIDTH = 32, 512
 """The fewest steps that are measured, and the parameters of the tiny model."""
+TRAFFIC_OPTIONS = (
+    "n", "seed", "graph", "algorithm", "compression", "overlap", "group_size", "failures", "fit_to_link", "optimizer",
+    "clock",
+)  # fmt: skip
+"""The options that the cost of a step depends on. The model sees no others, and all of them are in its cache key."""
 ADAPTIVE_ALGORITHMS = ("adaptive_period",)
 """Algorithms whose traffic depends on what they measure during training."""
 
@@ -72,9 +77,9 @@ def step_costs(
         ValueError: the traffic is known only after training, or the graph cannot be built.
     """
     assert config.n and config.epochs
-    config = dataclasses.replace(
-        config, clock=dataclasses.replace(config.clock, parameters=config.clock.parameters or parameters)
-    )
+    epochs = config.epochs
+    config = TrainConfig(**{name: getattr(config, name) for name in TRAFFIC_OPTIONS})
+    config.clock = dataclasses.replace(config.clock, parameters=config.clock.parameters or parameters)
     with warnings.catch_warnings():
         # The run itself warns of its graph and its algorithm.
         warnings.simplefilter("ignore", UserWarning)
@@ -82,23 +87,17 @@ def step_costs(
         if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
             raise ValueError("its traffic is only known after training")
         if isinstance(graph, GroupCycle):
-            epochs = enumerate(records or [{}] * (config.epochs or 0))
-            return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in epochs]
+            numbered = enumerate(records or [{}] * epochs)
+            return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in numbered]
         costs, thins_out = [], ADA in config.graph and not method.centralized
-        for epoch in range(config.epochs or 0):
+        for epoch in range(epochs):
             # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
             step = epoch * steps_per_epoch + steps_per_epoch // 2 if thins_out else 0
             degree = graph(method.round_of(step), epoch).degree if thins_out else None
-            if (key := key_of(config, degree)) not in _measured:
+            if (key := repr((config, degree))) not in _measured:
                 _measured[key] = measure(config, method, graph, epoch, step)
             costs.append(_measured[key])
     return costs
-
-
-def key_of(config: TrainConfig, *details: object) -> str:
-    """Return a key for everything that the cost of a step depends on."""
-    method = (config.graph, config.algorithm, config.compression, config.group_size, config.overlap)
-    return repr((config.n, config.seed, config.optimizer.name, config.clock, method, details))
 
 
 def gossip_cost(
@@ -114,7 +113,7 @@ def gossip_cost(
         spec = f"adaptive_groups:max_period=65536,delay={'delayed_part' in record},gain={method.uses_gain}".lower()
         fixed = dataclasses.replace(config, algorithm=f"{spec},bits={bits}" if bits else spec)
         state = {"round": earlier, "level": level, "max_run": UNLIMITED_RUN * is_delayed, "rounds": bool(bits)}
-        key = key_of(fixed, state)
+        key = repr((fixed, state))
         if key not in _measured:
             _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, 0, 0, state)
         return _measured[key]
@@ -152,9 +151,12 @@ def measure(
     steps, inputs = period * math.ceil(MIN_STEPS / period), torch.ones(n, 1, WIDTH)
     compression = COMPRESSION_DTYPES.get(config.compression)
     has_four_bits = compression is INT4
-    # The optimizer matters if its second moments are shared. Those of Muon are not, and it needs hidden layers.
-    name = None if config.optimizer.name == "muon" else config.optimizer.name
-    optimizer = OptimizerConfig(name, momentum=0.9 if method.capabilities.corrects_momentum else 0.0)
+    optimizer = config.optimizer
+    if optimizer.name == "muon":
+        if method.capabilities.averages_state:
+            raise ValueError("the size of Muon's state depends on the layers of the model")
+        # Muon needs hidden layers. Like plain SGD, it shares no second moments.
+        optimizer = OptimizerConfig("sgd", momentum=0.0, clip_norm=optimizer.clip_norm)
     sim = Simulator(
         nn.Linear(WIDTH, 1, bias=False),
         n,
@@ -165,6 +167,8 @@ def measure(
         compression=None if method.centralized and not has_four_bits else compression,
         group_size=None if config.group_size is None else int(config.group_size),
         uneven=method.asynchronous,
+        seed=config.seed,
+        clip_norm=optimizer.clip_norm or None,
     )
     sim.epoch, sim.step_count = epoch, step - step % period
     if sim.feedback:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
+from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import TRAFFIC_OPTIONS, step_costs
-from hvd_gossip.graphs.analysis.machine import describe_links, parse_links
+from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
+from hvd_gossip.graphs.registry import AUTO
+from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
 from hvd_gossip.utils import spec_string
@@ -21,6 +25,8 @@ from hvd_gossip.utils import spec_string
 __all__ = ["describe_machine", "machine_options", "mean_times", "on_machine"]
 
 SAMPLED_STEPS = 32
+UNKNOWN_NAME = re.compile(r".*unknown (\w+ '[^']*'): expected one of .*")
+"""The error for a name that is not registered. Its list of other names is of no use for a finished run."""
 
 
 def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run], list[str]]:
@@ -40,9 +46,7 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
     timed, notes, scales = [], [], {run.config["n"] for run in runs}
     measured = {n: measured_compute([run for run in runs if run.config["n"] == n]) for n in scales}
     for run in runs:
-        described = {**run.config["clock"], **clock}
-        if "link" in clock:
-            described["link"] = changed_links(run.config["clock"]["link"], clock["link"])
+        described = changed_clock(run.config["clock"], clock)
         if not described["compute_time"] and (seconds := measured[run.config["n"]]):
             described["compute_time"] = f"constant:seconds={seconds:.3g}"
         if described == run.config["clock"] and "modelled_seconds" in run.records[0]:
@@ -50,28 +54,54 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             continue
         info = run.info | {"retimed": described != run.config["clock"]}
         run = dataclasses.replace(run, config={**run.config, "clock": described}, info=info)
-        config = timed_options(run)
         if clock:
-            configuration.clock_model(config, run.config["n"])
-        try:
-            if not (parameters := run.info.get("parameters")):
-                raise ValueError("the size of its model is not recorded")
-            costs = step_costs(config, parameters, int(run.steps[0]), run.records)
-            elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
-        except ValueError as error:
-            notes.append(f"{run.label}: no modeled time, because {error}. Simulate it with the --clock options.")
-            elapsed = [None] * len(run.records)
-        if algorithm(config.algorithm).asynchronous:
-            notes.append(f"{run.label}: retimed for this machine, but what it learned depends on the original timing")
-        if run.config["data"]["sharding"] == "balanced":
-            notes.append(f"{run.label}: retimed with equal batches, because balanced ones are not modeled")
-        gossip = FEW_BITS if config.clock.spans_nodes(run.config["n"]) else AdaptiveGroups.name
-        if config.algorithm in {FEW_BITS, AdaptiveGroups.name} - {gossip} and config.compression == "none":
-            averages = "few-bit" if gossip == FEW_BITS else "exact"
-            notes.append(f"{run.label}: retimed as it was trained, but this machine would take {averages} averages")
+            clock_model(run)
+        elapsed, remarks = model_times(run)
+        notes += remarks
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))
+
+
+def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
+    """Return the seconds until the end of each epoch on the run's clock, or None for each, and notes on them."""
+    # A user's own algorithm may be unknown here, and its runs are then named by their spec string.
+    name = run.config["algorithm"]
+    try:
+        config = timed_options(run)
+        name = run.label
+        if not (parameters := run.info.get("parameters")):
+            raise ValueError("the size of its model is not recorded")
+        costs = step_costs(config, parameters, int(run.steps[0]), run.records)
+    except ValueError as error:
+        reason = UNKNOWN_NAME.sub(r"\1 is not registered", str(error))
+        note = f"{name}: no modeled time, because {reason}. Simulate it with the --clock options."
+        return [None] * len(run.records), [note]
+    elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
+    return elapsed, [f"{name}: {doubt}" for doubt in doubts(run, config)]
+
+
+def doubts(run: Run, config: TrainConfig) -> Iterator[str]:
+    """Yield the ways in which a run would differ if it were trained on the machine that it is timed for."""
+    if algorithm(config.algorithm).asynchronous:
+        yield "retimed for this machine, but what it learned depends on the original timing"
+    if run.config["data"]["sharding"] == "balanced":
+        yield "retimed with equal batches, because balanced ones are not modeled"
+    gossip = FEW_BITS if config.clock.spans_nodes(run.config["n"]) else AdaptiveGroups.name
+    if config.algorithm in {FEW_BITS, AdaptiveGroups.name} - {gossip} and config.compression == "none":
+        averages = "few-bit" if gossip == FEW_BITS else "exact"
+        yield f"retimed as it was trained, but this machine would take {averages} averages"
+
+
+def changed_clock(recorded: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a clock with changes. An option that is only spelled differently stays as recorded."""
+    clock = {**recorded, **changes}
+    if "link" in changes:
+        links = changed_links(recorded["link"], changes["link"])
+        clock["link"] = recorded["link"] if links == changed_links(recorded["link"]) else links
+    if configuration.as_list(clock["stragglers"]) == configuration.as_list(recorded["stragglers"]):
+        clock["stragglers"] = recorded["stragglers"]
+    return clock
 
 
 def changed_links(*descriptions: str | list[str]) -> list[str]:
@@ -112,11 +142,17 @@ def machine_options(runs: Sequence[Run]) -> dict[str, Any]:
 
 
 def timed_options(run: Run) -> TrainConfig:
-    """Return the options of a run that its time depends on."""
+    """Return the options of a run that its time depends on.
+
+    Raises:
+        ValueError: its algorithm is not registered.
+    """
     options = {name: run.config[name] for name in (*TRAFFIC_OPTIONS, "epochs")}
     options["optimizer"] = OptimizerConfig(**known_options(OptimizerConfig, run.config["optimizer"]))
     options["clock"] = clock_of(run)
-    return TrainConfig(**options)
+    config = configuration.with_algorithm(TrainConfig(**options))
+    # A baseline may have been given the graph of its experiment, which need not be registered.
+    return config if uses_graph(algorithm(config.algorithm)) else dataclasses.replace(config, graph=AUTO)
 
 
 def clock_of(run: Run) -> ClockConfig:
@@ -129,9 +165,18 @@ def known_options(group: type, stored: Mapping[str, Any]) -> dict[str, Any]:
     return {field.name: stored[field.name] for field in dataclasses.fields(group) if field.name in stored}
 
 
+def clock_model(run: Run) -> tuple[ComputeTimes, Machine]:
+    """Return the compute times and the machine of a run's clock, whatever its method is.
+
+    Raises:
+        ValueError: an option of the clock is wrong.
+    """
+    return configuration.clock_model(TrainConfig(clock=clock_of(run), seed=run.config["seed"]), run.config["n"])
+
+
 def mean_times(run: Run) -> np.ndarray:
     """Return the mean time that each replica computes for a step on the described machine."""
-    times, _ = configuration.clock_model(timed_options(run), run.config["n"])
+    times, _ = clock_model(run)
     return np.mean([times(step) for step in range(SAMPLED_STEPS)], axis=0)
 
 

@@ -85,3 +85,35 @@ def test_a_budget_of_bytes_counts_the_momentum(momentum: float, epochs: int) -> 
     config = dataclasses.replace(reference, algorithm="average_state", optimizer=OptimizerConfig(momentum=momentum))
     # Even without state, the replicas send a few numbers more than the reference.
     assert epochs_of_equal_bytes(config, 8, reference) == epochs
+
+
+OWN_METHODS = [{"algorithm": "mine"}, {"algorithm": "periodic_gossip:period=2,base=mine"}, {"graph": "mine:chord=2"}]
+
+
+@pytest.mark.parametrize("own", OWN_METHODS, ids=str)
+def test_a_method_that_is_not_registered_keeps_its_recorded_times(own: dict[str, Any]) -> None:
+    clocked = finished_run(times=(20.0, 40.0), clock=ClockConfig(**CLOCK), **own)
+    for clock in ({}, CLOCK):
+        assert modelled_time.on_machine([clocked], clock) == ([clocked], [])
+    assert modelled_time.mean_times(clocked).tolist() == [0.5] * 8
+    assert modelled_time.machine_options([clocked])["compute"] == 0.5
+    assert "constant:seconds=0.5" in modelled_time.describe_machine([clocked])
+
+    measured = finished_run(simulated=False, **own)
+    assert modelled_time.on_machine([measured], {}) == ([measured], [])
+    assert modelled_time.machine_options([measured])["compute"] == 0.25
+
+
+@pytest.mark.parametrize("own", OWN_METHODS, ids=str)
+def test_a_method_that_is_not_registered_has_no_time_on_another_machine(own: dict[str, Any]) -> None:
+    found = [finished_run(times=(20.0, 40.0), seed=seed, **own) for seed in (1, 2)]
+    [*unknown, known], [note] = modelled_time.on_machine([*found, finished_run()], CLOCK)
+    assert all(np.isnan(run.elapsed).all() for run in unknown)
+    assert known.elapsed[-1] == pytest.approx(50)
+    assert note.endswith(f"because {next(iter(own))} 'mine' is not registered. Simulate it with the --clock options.")
+
+
+def test_allreduce_is_timed_whatever_graph_it_was_given() -> None:
+    [timed], notes = modelled_time.on_machine([finished_run(algorithm="allreduce", graph="mine")], CLOCK)
+    assert timed.elapsed[-1] == pytest.approx(20 * (0.5 + 2 * 7 / 8))
+    assert not notes

@@ -156,7 +156,7 @@ def assumptions(arguments: Any) -> str:
     parts = [
         f"{1e3 * compute:.4g} ms of computation per step, of which overlap saves a fixed graph {100 * HIDDEN:.0f} %"
         if compute
-        else "no computation at all" + " (assumed, which favors gossip; pass --compute or --runs)" * (compute is None),
+        else "no computation at all" + " (assumed, so nothing overlaps; pass --compute or --runs)" * (compute is None),
         f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",
         "allreduce after the backward pass, but that of DDP during it",
         describe_links(arguments.ranks_per_node or 1, arguments.link),

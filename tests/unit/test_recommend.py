@@ -142,7 +142,7 @@ def test_a_slow_replica_and_a_slow_link_call_for_other_methods():
 def test_the_command_says_what_it_assumes_and_names_the_default(capsys):
     main(["recommend", "-n", "16", "ring"])
     shown = capsys.readouterr().out
-    assert "no computation at all (assumed" in shown and "between nodes (assumed)" in shown
+    assert "no computation at all (assumed, so nothing overlaps" in shown and "between nodes (assumed)" in shown
     job = "--compute 0.001 --parameters 1e7 --link inter_node:bandwidth=1e9 --memory_bandwidth 2e12"
     main(["recommend", "-n", "16", "ring", *job.split()])
     shown = capsys.readouterr().out

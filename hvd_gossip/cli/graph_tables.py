@@ -161,6 +161,7 @@ def recommendation_json(methods: list[Method], result: Recommendation, n: int, e
             "method": method.name,
             "options": method.options,
             "seconds_per_step": method.seconds,
+            "seconds_per_delayed_step": method.delayed_seconds,
             "steps": method.steps,
             "kernel_seconds_per_step": method.kernel_seconds,
             "extra_copies": method.copies,
@@ -189,19 +190,33 @@ def recommendation_json(methods: list[Method], result: Recommendation, n: int, e
 def method_table(methods: list[Method]) -> Table:
     """Return a table with one row for each method, best first."""
     allreduce = next(method.cost for method in methods if method.name == "allreduce")
-    rows: list[dict[str, object]] = [
-        {
-            "method": method.name,
-            "ms/step": _format_number(1e3 * method.seconds),
-            "kernel ms": _format_number(1e3 * method.kernel_seconds),
-            "extra copies": "-" if method.copies is None else f"{method.copies:.1f}",
-            "steps": f"{method.steps:.2f}",
-            "time": f"{method.cost / allreduce:.2f}" if allreduce else "-",
-            "options": method.options,
-        }
-        for method in methods
-    ]
-    return terminal_table(rows, "Estimated steps and time to full accuracy, relative to allreduce", wrapped=["options"])
+    rows = [_method_row(method, allreduce) for method in methods]
+    title = "Estimated steps and time to full accuracy, relative to allreduce"
+    caption = None
+    if any(len(_step_range(method)) > 1 for method in methods):
+        caption = (
+            "Depending on the task, gossip overlaps all or none of its averages with the next step. It is ranked by "
+            "the longer time. Pass a run of it with --runs to use the recorded fraction."
+        )
+    return terminal_table(rows, title, caption, wrapped=["options"])
+
+
+def _step_range(method: Method) -> list[float]:
+    """Return the shortest and the longest duration of a step, or a single one if they are the same."""
+    return sorted({method.delayed_seconds or method.seconds, method.seconds})
+
+
+def _method_row(method: Method, allreduce: float) -> dict[str, object]:
+    ends = _step_range(method)
+    return {
+        "method": method.name,
+        "ms/step": " to ".join(_format_number(1e3 * seconds) for seconds in ends),
+        "kernel ms": _format_number(1e3 * method.kernel_seconds),
+        "extra copies": "-" if method.copies is None else f"{method.copies:.1f}",
+        "steps": f"{method.steps:.2f}",
+        "time": " to ".join(f"{seconds * method.steps / allreduce:.2f}" for seconds in ends) if allreduce else "-",
+        "options": method.options,
+    }
 
 
 def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:

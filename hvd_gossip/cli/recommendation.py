@@ -38,6 +38,8 @@ def run(arguments: Any) -> None:
     Raises:
         ValueError: an option is out of range, or runs cannot be read.
     """
+    # Only runs can tell this, so there is no such option.
+    arguments.delayed_part = None
     if arguments.runs and (data := read_runs(arguments)):
         rank_by_time(arguments, data)
     elif arguments.target is not None:
@@ -58,6 +60,8 @@ def read_runs(arguments: Any) -> ReportData | None:
         nearest = min(scales, key=lambda n: abs(n - (arguments.n or scales[-1])))
         options = modelled_time.machine_options([run for run in found if run.config["n"] == nearest])
         vars(arguments).update({name: value for name, value in options.items() if vars(arguments)[name] in (None, [])})
+        # The fraction changes with the number of replicas.
+        arguments.delayed_part = modelled_time.delayed_part([run for run in found if run.config["n"] == arguments.n])
         return None
     if arguments.n not in (None, *scales):
         raise ValueError(f"{arguments.runs} has results for {scales}, not -n {arguments.n}. Add it to `scales`.")
@@ -133,7 +137,8 @@ def rank_by_step(arguments: Any) -> None:
     )
     for note in graph_tables.notes_on_ada(arguments.graphs, n):
         print(f"hvd-gossip: warning: {note}", file=sys.stderr)
-    methods = rank_methods(Training(machine=Machine(ranks_per_node, **links), **job), arguments.memory_bandwidth)
+    training = Training(machine=Machine(ranks_per_node, **links), **job)
+    methods = rank_methods(training, arguments.memory_bandwidth, arguments.delayed_part)
     if arguments.json:
         print(graph_tables.recommendation_json(methods, result, n, arguments.epsilon, assumptions(arguments)))
     else:
@@ -165,4 +170,6 @@ def assumptions(arguments: Any) -> str:
         f"{arguments.parameters or RESNET50_PARAMETERS:,.0f} parameters"
         + " (assumed: ResNet50)" * (arguments.parameters is None),
     ]
+    if arguments.delayed_part is not None:
+        parts.append(f"gossip delays {100 * arguments.delayed_part:.0f} % of its averages between nodes, as recorded")
     return "; ".join(parts)

@@ -22,7 +22,7 @@ from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
 from hvd_gossip.utils import spec_string
 
-__all__ = ["describe_machine", "machine_options", "mean_times", "on_machine"]
+__all__ = ["delayed_part", "describe_machine", "machine_options", "mean_times", "on_machine"]
 
 SAMPLED_STEPS = 32
 UNKNOWN_NAME = re.compile(r".*unknown (\w+ '[^']*'): expected one of .*")
@@ -123,6 +123,18 @@ def measured_compute(runs: Sequence[Run]) -> float | None:
     """Return the median seconds that a rank has computed for a step, or None if no run was on ranks."""
     values = [value for run in runs if not run.is_modelled for value in run.values("compute_seconds_per_step")]
     return float(np.nanmedian(values)) if np.isfinite(values).any() else None
+
+
+def delayed_part(runs: Sequence[Run]) -> float | None:
+    """Return the fraction of its steps in which few-bit gossip has delayed the average, or None if no run tells."""
+    steps = 0.0
+    delayed = 0.0
+    for run in runs:
+        for record, count in zip(run.records, run.steps.tolist(), strict=True):
+            if record.get("bits") and "delayed_part" in record:
+                steps += count
+                delayed += count * record["delayed_part"]
+    return delayed / steps if steps else None
 
 
 def machine_options(runs: Sequence[Run]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from run_folders import change_records, write_run
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.cli.parsers import make_parser
@@ -254,3 +255,24 @@ def test_no_network_makes_the_4_bit_mean_faster_than_its_host():
     job = {"parameters": 1.1e9, "bytes_per_parameter": 4, "compute": 0.0}
     training = Training(n=1024, machine=Machine(8, **links), epsilon=1e-3, seed=0, slowdown=1.0, **job)
     assert ranking.four_bit_method(training, 1e20).seconds == pytest.approx(0.073, abs=0.001)
+
+
+HOST_BOUND = "--ranks_per_node 1 --parameters 1000 --compute 0.1"
+"""Gossip's averages take the host's 33 ms."""
+
+
+def test_gossip_is_ranked_as_if_no_average_were_delayed(capsys):
+    methods = {method["method"]: method for method in ranked_methods(capsys, "-n", "4", *HOST_BOUND.split())}
+    assert methods["gossip"]["seconds_per_step"] == pytest.approx(0.133, rel=1e-4)
+    assert methods["gossip"]["seconds_per_delayed_step"] == pytest.approx(0.1, rel=1e-4)
+    main(["recommend", "ring", "-n", "4", *HOST_BOUND.split()])
+    assert re.search(r"gossip +100 to 133 .* 1.05 to 1.40", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(("n", "bits", "seconds"), [(4, 4, 0.133 - 0.25 * 0.033), (8, 4, 0.133), (4, None, 0.133)])
+def test_a_run_of_few_bit_gossip_at_the_same_scale_tells_how_much_is_delayed(tmp_path, capsys, n, bits, seconds):
+    run = write_run(tmp_path / "run", algorithm="adaptive_groups" + ":bits=auto" * bool(bits), graph="auto")
+    change_records(run, bits=(bits, bits), delayed_part=(0.0, 0.5))
+    methods = ranked_methods(capsys, "--runs", str(run), "-n", str(n), *HOST_BOUND.split())
+    gossip = next(method for method in methods if method["method"] == "gossip")
+    assert gossip["seconds_per_step"] == pytest.approx(seconds, rel=1e-4)

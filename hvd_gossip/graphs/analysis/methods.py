@@ -42,8 +42,6 @@ STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
 FEW_BITS = 8.9
 """The bits per parameter that gossip usually sends between nodes, with the squared gradients of Adam."""
-DELAYED_PART = 0.7
-"""The part of its averages that gossip has delayed in the study. These hide behind the whole next step."""
 MEASURED_REPLICAS = 16
 """Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""
 MARGIN = 1.2
@@ -62,6 +60,8 @@ class Method(NamedTuple):
         steps: the number of steps to full accuracy, relative to allreduce.
         kernel_seconds: the part of a step that packs and unpacks few bits.
         copies: the copies of the model that it adds to a rank's memory, or None if they have not been counted.
+        delayed_seconds: the duration of a step if all averages are delayed, or None if the method delays none or
+            `seconds` already counts those that it delays.
     """
 
     name: str
@@ -70,6 +70,7 @@ class Method(NamedTuple):
     steps: float
     kernel_seconds: float = 0.0
     copies: float | None = None
+    delayed_seconds: float | None = None
 
     @property
     def cost(self) -> float:
@@ -77,9 +78,18 @@ class Method(NamedTuple):
         return self.seconds * self.steps
 
 
-def rank_methods(training: Training, memory_bandwidth: float = MEMORY_BANDWIDTH) -> list[Method]:
-    """Return the methods that are known to reach the accuracy of allreduce in a job like this one, best first."""
-    gossip = gossip_method(training, memory_bandwidth)
+def rank_methods(
+    training: Training, memory_bandwidth: float = MEMORY_BANDWIDTH, delayed_part: float | None = None
+) -> list[Method]:
+    """Return the methods that are known to reach the accuracy of allreduce in a job like this one, best first.
+
+    Args:
+        training: the job.
+        memory_bandwidth: the bytes per second that kernels read and write.
+        delayed_part: the fraction of its averages that gossip has delayed in a run of this job. It depends on the task
+            and can be 0, so no delay is counted by default.
+    """
+    gossip = gossip_method(training, memory_bandwidth, delayed_part)
     exchange = mean_seconds(training)
     allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(exchange), 1.0, copies=1)
     ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0, copies=1)
@@ -126,15 +136,19 @@ def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -
     return min(cost(training.n, training.parameters, training.machine, width).seconds for cost in costs)
 
 
-def gossip_method(training: Training, memory_bandwidth: float) -> Method:
+def gossip_method(training: Training, memory_bandwidth: float, delayed_part: float | None) -> Method:
     """Return adaptive gossip: with few bits between nodes, and on one node with its largest groups."""
     times = training.times
     if training.n <= training.machine.ranks_per_node:
         return Method(GOSSIP, "", times.in_turn(mean_seconds(training)), STEPS[GOSSIP])
     exchange = max(mean_seconds(training, FEW_BITS / 8), host_seconds(training, GOSSIP))
-    seconds = DELAYED_PART * times.delayed(exchange) + (1 - DELAYED_PART) * times.in_turn(exchange)
     kernels = KERNEL_BYTES[GOSSIP] * training.parameters / memory_bandwidth
-    return Method(GOSSIP, "", seconds + kernels, STEPS[GOSSIP], kernels, GOSSIP_COPIES)
+    blocking = times.in_turn(exchange) + kernels
+    delayed = times.delayed(exchange) + kernels
+    if delayed_part is None:
+        return Method(GOSSIP, "", blocking, STEPS[GOSSIP], kernels, GOSSIP_COPIES, delayed)
+    seconds = delayed_part * delayed + (1 - delayed_part) * blocking
+    return Method(GOSSIP, "", seconds, STEPS[GOSSIP], kernels, GOSSIP_COPIES)
 
 
 def specialized_methods(training: Training) -> Iterator[Method]:

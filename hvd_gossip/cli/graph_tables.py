@@ -28,7 +28,6 @@ __all__ = [
     "description_json",
     "description_table",
     "method_table",
-    "notes_on_ada",
     "plot_graphs",
     "plot_recommendation",
     "recommendation_json",

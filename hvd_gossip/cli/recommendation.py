@@ -135,8 +135,6 @@ def rank_by_step(arguments: Any) -> None:
     result = recommend(
         ranks_per_node=ranks_per_node, links=links, graphs=tuple(arguments.graphs), max_steps=arguments.max_steps, **job
     )
-    for note in graph_tables.notes_on_ada(arguments.graphs, n):
-        print(f"hvd-gossip: warning: {note}", file=sys.stderr)
     training = Training(machine=Machine(ranks_per_node, **links), **job)
     methods = rank_methods(training, arguments.memory_bandwidth, arguments.delayed_part)
     if arguments.json:

@@ -215,7 +215,6 @@ def test_a_pipe_is_refused_as_a_file_of_edges(capsys: pytest.CaptureFixture, tmp
     assert "pipe is not a regular file" in run_refused(capsys, "graph", f"file:{tmp_path / 'pipe'}", "-n", "4")
 
 
-@pytest.mark.parametrize("command", ["graph", "recommend"])
-def test_a_bare_ada_names_the_graph_that_a_run_would_take(capsys, command):
-    _, err = run(capsys, command, "ada", "-n", "10")
+def test_a_bare_ada_names_the_graph_that_a_run_would_take(capsys):
+    _, err = run(capsys, "graph", "ada", "-n", "10")
     assert "train and simulate run ada:k0=9,over=EPOCHS" in err

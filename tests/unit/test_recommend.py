@@ -276,3 +276,19 @@ def test_a_run_of_few_bit_gossip_at_the_same_scale_tells_how_much_is_delayed(tmp
     methods = ranked_methods(capsys, "--runs", str(run), "-n", str(n), *HOST_BOUND.split())
     gossip = next(method for method in methods if method["method"] == "gossip")
     assert gossip["seconds_per_step"] == pytest.approx(seconds, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("n", "ranks_per_node", "graph", "expected"),
+    [
+        (1008, 1, "ada", "mean cost of a run from 112 to 2 neighbors"),
+        (96, 6, "ada", "mean cost of a run from 15 to 2 neighbors"),
+        (96, 1, "ada:k0=20,by=round,over=1000000,reverse=true", "mean cost of a run from 2 to 20 neighbors"),
+        (96, 1, "ada:k0=20,gamma=1", "at the start, "),
+    ],
+)
+def test_ada_says_which_part_of_its_run_is_counted(n, ranks_per_node, graph, expected):
+    choice = best(n=n, parameters=1e6, ranks_per_node=ranks_per_node, graphs=(graph,))
+    assert choice.graph == graph
+    assert choice.reason.startswith(expected)
+    assert choice.exchange.bytes <= 3 * 4e6

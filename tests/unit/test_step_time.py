@@ -54,6 +54,17 @@ def test_recommend_and_the_clock_agree_on_graphs_and_allreduce(bandwidth: float,
     assert clocked(bandwidth, slowdown, algorithm="allreduce") == pytest.approx(allreduce)
 
 
+@pytest.mark.parametrize(("asked", "epochs"), [("ada", 22), ("ada:k0=23,over=4", 4)])
+def test_recommend_and_the_clock_agree_on_a_run_of_ada(asked: str, epochs: int) -> None:
+    choices = recommend(24, PARAMETERS, links=parse_links([link(2e9)]), graphs=(asked,), compute=COMPUTE).choices
+    choice = next(choice for choice in choices if choice.graph == asked)
+    clock = ClockConfig(compute_time=f"constant:seconds={COMPUTE}", link=link(2e9))
+    graph = f"ada:k0=23,over={epochs}"
+    config = TrainConfig(n=24, epochs=epochs, graph=graph, algorithm="dpsgd:order=awc", overlap=True, clock=clock)
+    costs = step_costs(config, PARAMETERS, steps_per_epoch=100)
+    assert choice.seconds == pytest.approx(sum(cost.seconds for cost in costs) / epochs)
+
+
 def test_recommend_and_the_clock_agree_on_periodic_methods() -> None:
     result = recommended(1.25e9)
     graph = next(choice.graph for choice in result.choices if choice.graph in GRAPHS)

@@ -10,6 +10,7 @@ from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon
 from hvd_gossip.graphs.analysis.cost import Cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.graphs.analysis.recommend import CANDIDATES, Training, _allreduce_choices, _evaluate
+from hvd_gossip.graphs.fitted_ada import ADA
 from hvd_gossip.graphs.topologies.base import check_replicas
 from hvd_gossip.utils.spec_string import check_choice
 
@@ -57,8 +58,9 @@ def plan(
     machine = Machine(ranks_per_node, **{LINKS[name]: link for name, link in links.items()})
     training = Training(n, machine, parameters, wire_bytes, 0.0, epsilon, seed)
     grouped = [f"{name}:groups={training.groups()}" for name in ("hierarchical", "alternating") if training.groups()]
+    fixed = [name for name in CANDIDATES if name != ADA]
     found, left_out = list(_allreduce_choices(training)), {}
-    for text in (graphs,) if isinstance(graphs, str) else graphs or (*CANDIDATES, *grouped):
+    for text in (graphs,) if isinstance(graphs, str) else graphs or (*fixed, *grouped):
         try:
             found.append(_evaluate(text, training, None))
         except ValueError as error:

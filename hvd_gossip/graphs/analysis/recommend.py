@@ -6,14 +6,16 @@ import math
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from statistics import fmean
 from typing import NamedTuple
 
 from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon, consensus_rate, rounds_to_consensus
-from hvd_gossip.graphs.analysis.cost import Cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.cost import Cost, group_cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.graphs.analysis.step_time import StepTimes
+from hvd_gossip.graphs.fitted_ada import ADA, Length, dense_start, fitted_ada
 from hvd_gossip.graphs.registry import schedule
-from hvd_gossip.graphs.schedules import distinct_topologies
+from hvd_gossip.graphs.schedules import Schedule, StaticSchedule, distinct_topologies
 from hvd_gossip.graphs.topologies.base import check_replicas
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_number
@@ -37,12 +39,15 @@ CANDIDATES = (
     "random_matching",
     "od_equidyn",
     "ou_equidyn",
+    ADA,
 )
 """The graphs that are compared by default."""
 MAX_STEPS = 100
 """Steps to consensus that count as soon enough by default. This is an assumption, which DBench can test for a task."""
 TIE = 1.05
 """Steps within this factor of each other count as equally long, since the model is no better; mixing then decides."""
+MAX_STAGES = 128
+"""The cost of Ada is sampled at no more than this many points of its run."""
 OVERLAP = "--algorithm dpsgd:order=awc --overlap true"
 
 
@@ -139,6 +144,9 @@ def recommend(
     for each node, which sends one model to each neighbor instead of one for each rank. A ring allreduce and a tree
     allreduce are ranked too; they start after the backward pass. If step times are within 5 % of each other, the graph
     that mixes better comes first. The simulator's clock uses the same model of a step.
+
+    As in `hvd-gossip train`, "ada" goes from min(n - 1, 112) neighbors to 2. Its cost is the mean over that run, and
+    its steps to consensus are those of the graph halfway through. The same holds for Ada with the option `over`.
 
     Args:
         n: the number of replicas.
@@ -251,7 +259,7 @@ def _graph_choices(text: str, training: Training) -> list[Choice]:
     choices, errors = [], []
     for number in (None, groups) if groups else (None,):
         try:
-            choices.append(_evaluate(text, training, number))
+            choices.append(_evaluate_run(text, training, number))
         except ValueError as error:
             errors.append(error)
     if not choices:
@@ -261,9 +269,16 @@ def _graph_choices(text: str, training: Training) -> list[Choice]:
 
 def _evaluate(text: str, training: Training, groups: int | None) -> Choice:
     """Return a graph of replicas, or of groups, with the duration of a step."""
+    return _choice_of(text, _build(text, training, groups), training, groups)
+
+
+def _build(text: str, training: Training, groups: int | None) -> Schedule:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the reason says whether the mean changes
-        graph = schedule(text, groups or training.n, training.seed)
+        return schedule(text, groups or training.n, training.seed)
+
+
+def _choice_of(text: str, graph: Schedule, training: Training, groups: int | None) -> Choice:
     rate = consensus_rate(graph)
     size = training.n // groups if groups else 1
     exchange = schedule_cost(
@@ -275,10 +290,53 @@ def _evaluate(text: str, training: Training, groups: int | None) -> Choice:
     topologies = [topology for topology, _ in distinct_topologies(graph)]
     keeps_mean = all(topology.doubly_stochastic for topology in topologies)
     reason = _reason(rate, exchange, training) + ("" if keeps_mean else "; does not preserve the mean")
+    if rate.kind == "graph of this epoch":
+        reason = f"at the start, {reason}"
     steps = rounds_to_consensus(rate, training.epsilon)
     degree = max(topology.degree for topology in topologies)
-    seconds = training.times.overlapped(exchange.seconds) if overlaps else training.times.in_turn(exchange.seconds)
-    return Choice(text, options, degree, rate, steps, exchange, seconds, reason)
+    return Choice(text, options, degree, rate, steps, exchange, _step_seconds(exchange, options, training), reason)
+
+
+def _step_seconds(exchange: Cost, options: str, training: Training) -> float:
+    times = training.times
+    return times.overlapped(exchange.seconds) if options == OVERLAP else times.in_turn(exchange.seconds)
+
+
+def _evaluate_run(text: str, training: Training, groups: int | None) -> Choice:
+    """Return a graph as `train` runs it. Ada has the mean cost of its run, and the mixing of its middle."""
+    spec = text
+    if text == ADA:
+        # As in any long run, each number of neighbors lasts equally long.
+        start = dense_start(groups or training.n)
+        spec = fitted_ada(start, Length("epoch", max(2, start - 1)))
+    graph = _build(spec, training, groups)
+    length = spec_string.parse(spec)[1].get("over") if spec.partition(":")[0].strip() == ADA else None
+    if length is None:
+        return _choice_of(text, graph, training, groups)
+
+    samples = min(length, MAX_STAGES)
+    times = [(2 * sample + 1) * length // (2 * samples) for sample in range(samples)]
+    lattices = [graph(time, time) for time in times]
+    size = training.n // graph.n
+    costs = {
+        degree: group_cost(lattice, size, training.parameters, training.machine, training.bytes_per_parameter)
+        for degree, lattice in {lattice.degree: lattice for lattice in lattices}.items()
+    }
+    exchanges = [costs[lattice.degree] for lattice in lattices]
+    middle = _choice_of(text, StaticSchedule(lattices[samples // 2]), training, groups)
+    exchange = middle.exchange._replace(
+        bytes=fmean(cost.bytes for cost in exchanges),
+        messages=fmean(cost.messages for cost in exchanges),
+        seconds=fmean(cost.seconds for cost in exchanges),
+    )
+    first = graph(0, 0).degree
+    last = graph(length - 1, length - 1).degree
+    return middle._replace(
+        degree=max(first, last),
+        exchange=exchange,
+        seconds=fmean(_step_seconds(cost, middle.options, training) for cost in exchanges),
+        reason=f"mean cost of a run from {first} to {last} neighbors; halfway, {middle.reason}",
+    )
 
 
 def _reason(rate: Rate, exchange: Cost, training: Training) -> str:

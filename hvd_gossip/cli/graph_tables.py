@@ -14,8 +14,8 @@ from rich.table import Table
 
 from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_consensus
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
-from hvd_gossip.graphs.analysis.methods import DDP, FOUR_BITS, GOSSIP, Method
-from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice, Recommendation
+from hvd_gossip.graphs.analysis.methods import DDP, FOUR_BITS, GOSSIP, MARGIN, Method
+from hvd_gossip.graphs.analysis.recommend import OVERLAP, TIE, Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
 from hvd_gossip.graphs.fitted_ada import ADA, dense_start
 from hvd_gossip.utils.plotting import counted
@@ -221,8 +221,9 @@ def _method_row(method: Method, allreduce: float) -> dict[str, object]:
 def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:
     """Return a table with one row for each ranked graph, best first."""
     title = (
-        f"Fixed graphs, which can lose accuracy. n = {n}; steps until {epsilon:g} of the disagreement remains; "
-        f"graphs above {max_steps:g} steps come last"
+        f"Fixed graphs, which can lose accuracy. n = {n}; steps until {epsilon:g} of the disagreement remains.\n"
+        f"Sorted by ms/step, and by steps where times are within {100 * (TIE - 1):.0f} %. "
+        f"Graphs above {max_steps:g} steps come last."
     )
     return terminal_table(list(map(_recommendation_row, result.choices)), title, left=["options"], wrapped=["reason"])
 
@@ -253,7 +254,14 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
         lines.append("  If step times vary between ranks, gossip can be faster.")
     elif methods[0].name != GOSSIP:
         lines.append("  Tune its learning rate, and train for as many more steps as the first table says.")
+    fastest = min(methods, key=lambda method: method.cost)
+    if fastest.cost < methods[0].cost:
+        lines.append(
+            f"  It takes {methods[0].cost / fastest.cost:.2f} times as long as {fastest.name}. It needs no tuning, so "
+            f"it comes first unless it takes {MARGIN:g} times as long."
+        )
     lines.append(f"best fixed graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip())
+    lines += _explain_rank(best, result.choices)
     if result.faster:
         lines.append(
             "these options shorten its steps, but can lose accuracy or need more steps "
@@ -264,6 +272,20 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
         kept = best.options if "--compression" in options or ("periodic" in options and best.options != OVERLAP) else ""
         lines.append(f"{_format_number(1e3 * seconds):>8} ms  {graph}{options} {kept}".rstrip())
     return "\n".join(lines)
+
+
+def _explain_rank(best: Choice, choices: list[Choice]) -> list[str]:
+    """Return lines on why the best graph precedes faster ones, and on an allreduce that is as good."""
+    lines = []
+    faster = [choice for choice in choices if choice.seconds < best.seconds and choice.steps > best.steps]
+    if faster:
+        rival = min(faster, key=lambda choice: choice.steps)
+        times = " vs. ".join(_format_number(1e3 * choice.seconds) for choice in (rival, best))
+        steps = " vs. ".join(_format_rounds(choice.steps, choice.rate.gap) for choice in (rival, best))
+        lines.append(f"  {rival.graph} is faster ({times} ms), but mixes more slowly (steps to consensus: {steps}).")
+    if choices[0] is not best and choices[0].seconds <= TIE * best.seconds:
+        lines.append(f"  {choices[0].graph} is about as fast or faster, and averages exactly.")
+    return lines
 
 
 def plot_recommendation(result: Recommendation, n: int, epsilon: float, path: Path) -> Path:

@@ -292,3 +292,23 @@ def test_ada_says_which_part_of_its_run_is_counted(n, ranks_per_node, graph, exp
     assert choice.graph == graph
     assert choice.reason.startswith(expected)
     assert choice.exchange.bytes <= 3 * 4e6
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected", "has_allreduce"),
+    [
+        (
+            "-n 96 --ranks_per_node 6 --compute 0.1 base_k:k=4 one_peer_exponential",
+            "one_peer_exponential is faster (116.7 vs. 120.8 ms), but mixes more slowly (steps to consensus: 4 vs. 2)",
+            True,
+        ),
+        ("-n 1008 ring complete", "ring is faster (16.39 vs. 18.39 ms), but mixes more slowly", False),
+        ("-n 1008 ring", "Graphs above 100 steps come last", False),
+        ("-n 4 --ranks_per_node 4 --compute 0.1 ring", "It takes 1.13 times as long as DDP", True),
+    ],
+)
+def test_the_command_says_why_a_slower_row_comes_first(capsys, arguments, expected, has_allreduce):
+    main(["recommend", *arguments.split()])
+    shown = capsys.readouterr().out
+    assert expected in shown
+    assert ("allreduce (ring) is about as fast or faster" in shown) == has_allreduce

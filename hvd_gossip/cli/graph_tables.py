@@ -194,8 +194,8 @@ def method_table(methods: list[Method]) -> Table:
     caption = None
     if any(len(_step_range(method)) > 1 for method in methods):
         caption = (
-            "Depending on the task, gossip overlaps all or none of its averages with the next step. It is ranked by "
-            "the longer time. Pass a run of it with --runs to use the recorded fraction."
+            "The fraction of gossip's averages that overlap with the next step depends on the task, and can be 0. "
+            "So gossip is ranked by the longer time. Pass a run with --runs to use its recorded fraction.\n"
         )
     return terminal_table(rows, title, caption, wrapped=["options"])
 

@@ -285,6 +285,8 @@ def test_a_run_of_few_bit_gossip_at_the_same_scale_tells_how_much_is_delayed(tmp
         (96, 6, "ada", "mean cost of a run from 15 to 2 neighbors"),
         (96, 1, "ada:k0=20,by=round,over=1000000,reverse=true", "mean cost of a run from 2 to 20 neighbors"),
         (96, 1, "ada:k0=20,gamma=1", "at the start, "),
+        (96, 1, "ada:k0=20,gamma=0.01,by=round", "at the start, "),
+        (3, 1, "ada", "exact after one round"),
     ],
 )
 def test_ada_says_which_part_of_its_run_is_counted(n, ranks_per_node, graph, expected):

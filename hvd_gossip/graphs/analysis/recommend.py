@@ -290,7 +290,8 @@ def _choice_of(text: str, graph: Schedule, training: Training, groups: int | Non
     topologies = [topology for topology, _ in distinct_topologies(graph)]
     keeps_mean = all(topology.doubly_stochastic for topology in topologies)
     reason = _reason(rate, exchange, training) + ("" if keeps_mean else "; does not preserve the mean")
-    if rate.kind == "graph of this epoch":
+    if graph.period is None and rate.second_moment is None:
+        # Such a schedule may change later, and its length is not known.
         reason = f"at the start, {reason}"
     steps = rounds_to_consensus(rate, training.epsilon)
     degree = max(topology.degree for topology in topologies)
@@ -324,6 +325,8 @@ def _evaluate_run(text: str, training: Training, groups: int | None) -> Choice:
     }
     exchanges = [costs[lattice.degree] for lattice in lattices]
     middle = _choice_of(text, StaticSchedule(lattices[samples // 2]), training, groups)
+    if len(costs) == 1:
+        return middle
     exchange = middle.exchange._replace(
         bytes=fmean(cost.bytes for cost in exchanges),
         messages=fmean(cost.messages for cost in exchanges),

@@ -311,10 +311,11 @@ def _evaluate_run(text: str, training: Training, groups: int | None) -> Choice:
         start = dense_start(groups or training.n)
         spec = fitted_ada(start, Length("epoch", max(2, start - 1)))
     graph = _build(spec, training, groups)
-    length = spec_string.parse(spec)[1].get("over") if spec.partition(":")[0].strip() == ADA else None
-    if length is None:
+    over = spec_string.parse(spec)[1].get("over") if spec.partition(":")[0].strip() == ADA else None
+    if over is None:
         return _choice_of(text, graph, training, groups)
 
+    length = int(over)
     samples = min(length, MAX_STAGES)
     times = [(2 * sample + 1) * length // (2 * samples) for sample in range(samples)]
     lattices = [graph(time, time) for time in times]

@@ -121,7 +121,7 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
     environment.filters["without_paths"] = without_paths
     return environment.get_template("page.html.j2").render(
         html_table=html_table,
-        title=f"{Path(data.first_run.config['task']).name}: {', '.join(f'{n:,}' for n in data.scales)} replicas",
+        title=title(data),
         facts=facts(data),
         answer=final_scores.sentences(data),
         results=final_scores.table(data),
@@ -138,6 +138,14 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
         untuned=len(data.untuned),
         version=__version__,
     )
+
+
+def title(data: ReportData) -> str:
+    """Return the task, the model if all runs share it, and the numbers of replicas."""
+    task = Path(data.first_run.info["task"]["name"]).name
+    model, *others = {run.config.get("model") for run in data.runs}
+    subject = f"{model} on {task}" if model and not others else task
+    return f"{subject}: {', '.join(f'{n:,}' for n in data.scales)} replicas"
 
 
 def facts(data: ReportData) -> dict[str, str]:

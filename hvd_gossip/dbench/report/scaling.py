@@ -44,7 +44,10 @@ def plot_differences(data: ReportData) -> Panel:
         axis.set_title(f"n = {n:,}", fontsize=11)
     unit = " (points)" * data.first_run.in_percent
     axes[-1].set_xlabel(f"final {data.first_run.metric} minus that of {data.baseline}{unit}")
-    caption = "The differences of the first table, with their intervals. The gray band is the margin."
+    caption = (
+        "The differences of the first table, with their intervals. Those in the gray band count as negligible; "
+        "--margin sets its width."
+    )
     return Panel("differences", "Differences from the baseline", caption, figure, rows)
 
 

@@ -14,12 +14,13 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.method_choice import shown_name
 from hvd_gossip.dbench import experiment_file
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.train.records.run_folder import MethodTraits
 from hvd_gossip.utils.files import digest
 
 __all__ = [
@@ -89,15 +90,27 @@ class Run:
         """Seconds of training until the end of each epoch, of shape [epochs]; NaN where they are not known."""
         return self.values("modelled_seconds") if self.is_modelled else np.cumsum(self.values("seconds"))
 
+    @cached_property
+    def _traits(self) -> MethodTraits:
+        """The traits of the algorithm as the run has recorded them; earlier releases recorded only its name."""
+        if recorded := self.info.get("method"):
+            return MethodTraits(*(recorded[trait] for trait in MethodTraits._fields))
+        try:
+            return MethodTraits.of(algorithm(self.config["algorithm"]))
+        except ValueError:
+            # A user's algorithm must not become the baseline by a guess. Only one that chooses groups stores "auto".
+            has_graph = self.config["graph"] != AUTO
+            return MethodTraits(centralized=False, has_graph=has_graph, chooses_groups=not has_graph)
+
     @property
     def centralized(self) -> bool:
         """Whether the algorithm is an allreduce."""
-        return algorithm(self.config["algorithm"]).centralized
+        return self._traits.centralized
 
     @property
     def has_graph(self) -> bool:
         """Whether the algorithm averages on the graph of the configuration."""
-        return uses_graph(algorithm(self.config["algorithm"]))
+        return self._traits.has_graph
 
     @property
     def code(self) -> str | None:
@@ -113,7 +126,7 @@ class Run:
     @property
     def adapts_groups(self) -> bool:
         """Whether the algorithm chooses its own groups, and has no graph."""
-        return algorithm(self.config["algorithm"]).chooses_groups
+        return self._traits.chooses_groups
 
     @property
     def is_validated(self) -> bool:
@@ -346,7 +359,6 @@ def check_config(path: Path, config: dict[str, Any]) -> None:
     wrong = [name for name, kind in REQUIRED_OPTIONS.items() if not isinstance(config.get(name), kind)]
     if wrong:
         raise ValueError(f"{path} is damaged: {', '.join(wrong)} missing or of the wrong type")
-    algorithm(config["algorithm"])
 
 
 def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: bool) -> None:

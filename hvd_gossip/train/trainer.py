@@ -428,7 +428,8 @@ class Trainer:
             # These lines are no progress display: the logs of an experiment's runs need them too.
             for line in describe_data(self.task.summary, self.config.data.validation is not None):
                 print(f"{self.folder}: {line}", flush=True)
-        save_about(self.folder, self.task, self.backend.model, self.config.n or 1, self.backend.is_simulated)
+        replicas = self.config.n or 1
+        save_about(self.folder, self.task, self.backend.model, replicas, self.backend.is_simulated, self._algorithm)
 
     def _describe_computation(self) -> None:
         """Print what the options mean on this machine. The logs of an experiment's runs need this line too."""

@@ -1,6 +1,6 @@
 """The run folder: it belongs to one configuration, and one job at a time uses it.
 
-config.yaml holds the options; about.json holds task, software versions and machine, for those who read the run later.
+config.yaml holds the options; about.json holds task, method, versions and machine, for those who read the run later.
 Where the number of ranks changes, the folders RUN, RUN-part2, RUN-part3, … belong to one number of ranks each.
 """
 
@@ -15,12 +15,13 @@ import os
 import platform
 from datetime import date
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import yaml
 from torch import nn
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.base import Algorithm, uses_graph
 from hvd_gossip.comm.runtime import job, mpi as MPI
 from hvd_gossip.membership import link
 from hvd_gossip.tasks import Task
@@ -35,6 +36,7 @@ from hvd_gossip.utils.yaml_files import read_mapping, values_of
 __all__ = [
     "ABOUT",
     "CONFIG",
+    "MethodTraits",
     "choose_part",
     "claim",
     "has_begun",
@@ -54,6 +56,19 @@ CONFIG = "config.yaml"
 ABOUT = "about.json"
 LOCK = ".lock"
 PACKAGES = ("torch", "numpy", "mpi4py", "horovod")
+
+
+class MethodTraits(NamedTuple):
+    """What a report needs to know of an algorithm, whose code it may not have."""
+
+    centralized: bool
+    has_graph: bool
+    chooses_groups: bool
+
+    @classmethod
+    def of(cls, method: Algorithm) -> MethodTraits:
+        """Return the traits of an algorithm."""
+        return cls(bool(method.centralized), uses_graph(method), bool(method.chooses_groups))
 
 
 def claim(folder: Path, values: dict[str, Any]) -> IO[str]:
@@ -226,7 +241,9 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     return dataclasses.replace(config, run=run)
 
 
-def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool) -> None:
+def save_about(
+    folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool, method: Algorithm | None = None
+) -> None:
     """Write about.json, unless a run that is resumed has done so."""
     # A run that failed before it saved anything starts again, perhaps with a corrected task file.
     if has_begun(folder) or ((folder / ABOUT).exists() and not read_about(folder)["task"].get("files")):
@@ -248,6 +265,7 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
             "digest": task.digest,
             "files": task.files,
         },
+        "method": None if method is None else MethodTraits.of(method)._asdict(),
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
         "simulated": is_simulated,
@@ -300,4 +318,7 @@ def read_about(folder: Path) -> dict[str, Any]:
         raise ValueError(f"{path} is missing or damaged ({error}). This file describes the run's task.") from error
     if not isinstance(name, str) or not isinstance(better, bool):
         raise ValueError(f"{path} is damaged: got metric {name!r} and higher_is_better {better!r}")
+    method = values.get("method") or dict.fromkeys(MethodTraits._fields, False)
+    if not isinstance(method, dict) or not all(isinstance(method.get(trait), bool) for trait in MethodTraits._fields):
+        raise ValueError(f"{path} is damaged: got method {method!r}")
     return values

@@ -49,5 +49,5 @@ Try next:
   tensorboard --logdir $runs
   mpirun -n $ranks hvd-gossip train --algorithm adpsgd --graph ring
   hvd-gossip recommend -n 96
-  hvd-gossip dbench mpi_scripts/papers/five_minutes.yaml    (DBench's experiment in miniature)
+  hvd-gossip dbench five_minutes    (DBench's experiment in miniature)
 END

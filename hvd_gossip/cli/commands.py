@@ -14,6 +14,7 @@ from typing import Any
 
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime import launcher
+from hvd_gossip.dbench import papers
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils import allocator, plotting
 from hvd_gossip.utils.options import to_dataclass
@@ -148,9 +149,17 @@ def recommend(arguments: Any) -> None:
 
 def dbench(arguments: Any) -> None:
     """Run what is unfinished of an experiment; the exit status is 1 if a run fails."""
+    path = papers.find(arguments.experiment)
+    if arguments.copy is not None:
+        if arguments.dry_run:
+            raise ValueError("--copy runs nothing, so it cannot be combined with other options.")
+        target = Path(arguments.copy).expanduser()
+        papers.copy(path, target)
+        print(f"edit the copy, then run: hvd-gossip dbench {shlex.quote(str(target))}")
+        return
     from hvd_gossip.dbench import execute, experiment_file
 
-    experiment = experiment_file.read(Path(arguments.experiment))
+    experiment = experiment_file.read(path)
     if arguments.dry_run:
         execute.dry_run(experiment)
         return

@@ -20,6 +20,7 @@ import hvd_gossip
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
 from hvd_gossip.compat.spellings import current_option
+from hvd_gossip.dbench import papers
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.utils.options import Option, Parser, option_types, parse_values
 from hvd_gossip.utils.plotting import FORMATS
@@ -266,7 +267,14 @@ def dbench_parser() -> Parser:
         "Finished runs are skipped and interrupted runs are resumed. Start it without mpirun, because the experiment "
         "file specifies how to launch each run.",
     )
-    parser.add_option("experiment", type=str, help="experiment file in YAML; see docs/dbench.rst")
+    parser.add_option(
+        "experiment",
+        type=str,
+        help=f"experiment file in YAML (see docs/dbench.rst), or a bundled experiment: {', '.join(papers.FILES)}",
+    )
+    parser.add_option(
+        "--copy", type=str | None, default=None, help="copy the experiment to this new file for editing, and exit"
+    )
     parser.add_option(
         "--dry_run",
         action="store_true",

@@ -1,0 +1,20 @@
+# DBench and Ada (arXiv:2509.12213) at full size: an LSTM on WikiText-2.
+# Set the data folder, and run it inside a batch job; see docs/dbench.rst.
+#
+# Our reading, not confirmed by the paper: the workload, the graphs, Ada's schedule, the scales and the GPUs per node.
+# Settings that this file does not name come from the task's recipe, not from the paper.
+folder: runs/dbench_lstm
+implementations:
+  C_complete: {algorithm: allreduce}
+  D_complete: {graph: complete}
+  D_exponential: {graph: exponential}
+  D_torus: {graph: torus}
+  D_ring: {graph: ring}
+  Ada: {graph: ada}
+scales: [12, 24, 48, 96]
+seeds: [1, 2, 3]
+options:
+  task: wikitext2
+  model: lstm
+  data: {folder: data/wikitext-2}
+launch: "hvd-gossip launch -n {n} --ranks_per_node 6 train {options}"

@@ -1,0 +1,23 @@
+# DBench and Ada (arXiv:2509.12213) at full size: ResNet-20 on CIFAR-10.
+# Set the data folder, and run it inside a batch job; see docs/dbench.rst.
+#
+# Our reading, not confirmed by the paper: the workload, the graphs, Ada's schedule, the scales and the GPUs per node.
+# The batch size is our choice. Settings that this file does not name come from the task's recipe, not from the paper.
+folder: runs/dbench_resnet20
+implementations:
+  C_complete: {algorithm: allreduce}
+  D_complete: {graph: complete}
+  D_exponential: {graph: exponential}
+  D_torus: {graph: torus}
+  D_ring: {graph: ring}
+  Ada: {graph: "ada:k0=10,gamma=0.02", scales: [96]}
+  Ada_fitted: {graph: ada}    # our own schedule, which fits any scale and number of epochs
+scales: [12, 24, 48, 96]
+seeds: [1, 2, 3]
+options:
+  task: cifar10
+  model: resnet20
+  data:
+    folder: data/cifar10
+    batch_size: 131           # the same at all scales; with 128, an epoch of 96 replicas would end with a tiny batch
+launch: "hvd-gossip launch -n {n} --ranks_per_node 6 train {options}"

@@ -1,0 +1,22 @@
+# DBench and Ada (arXiv:2509.12213) at full size: ResNet-50 on ImageNet.
+# Set the data folder, and run it inside a batch job; see docs/dbench.rst.
+#
+# The paper states this workload and the 1,008 GPUs.
+# Our reading, not confirmed by the paper: the graphs, Ada's schedule, the other scales and the GPUs per node.
+# Settings that this file does not name come from the task's recipe, not from the paper.
+folder: runs/dbench_resnet50
+implementations:
+  C_complete: {algorithm: allreduce}
+  D_complete: {graph: complete}
+  D_exponential: {graph: exponential}
+  D_torus: {graph: torus}
+  D_ring: {graph: ring}
+  Ada: {graph: "ada:k0=112,gamma=1", scales: [1008]}
+  Ada_fitted: {graph: ada}    # our own schedule, which fits any scale and number of epochs
+scales: [12, 24, 48, 96, 1008]
+seeds: [1, 2, 3]
+options:
+  task: imagenet
+  model: resnet50
+  data: {folder: data/imagenet}
+launch: "hvd-gossip launch -n {n} --ranks_per_node 6 train {options}"

@@ -1,0 +1,23 @@
+# The first paper's experiment in miniature (DBench and Ada, arXiv:2509.12213). It needs no downloads.
+#
+#   hvd-gossip dbench five_minutes
+#   hvd-gossip report runs/five_minutes --out report
+#
+# The graphs and scales are our reading of the paper. The task is a stand-in, and all graphs share one learning rate.
+folder: runs/five_minutes
+implementations:
+  C_complete: {algorithm: allreduce}
+  D_ring: {graph: ring}
+  D_torus: {graph: torus}
+  D_exponential: {graph: exponential}
+  Ada: {graph: ada}
+scales: [12, 96]
+seeds: [1, 2, 3, 4, 5]
+options:
+  task: digits
+  epochs: 5
+  data: {batch_size: 4}
+  evaluate: averaged
+  keep_checkpoints: 0
+  merge: false
+launch: "hvd-gossip simulate -n {n} {options}"

@@ -1,0 +1,23 @@
+# (A)D-PSGD with a larger spectral gap (arXiv:2002.01119) at full size: ImageNet.
+# Set the data folder, and run it inside a batch job; see docs/dbench.rst.
+#
+# Our reading, not confirmed by the paper: the model, the scales, asynchronous rings that average in pairs, and the
+# equation of delay-by-one.
+# Settings that this file does not name come from the task's recipe, not from the paper.
+folder: runs/spectral_gap_imagenet
+implementations:
+  allreduce: {algorithm: allreduce}
+  fixed_ring: {algorithm: adpsgd, graph: ring, data: {sharding: dynamic}}
+  random_ring: {algorithm: adpsgd, graph: random_ring, data: {sharding: dynamic}}
+  # Delay-by-one has two readings: the gradient is fresh and only the average is delayed, or it is one step stale.
+  delay_by_one: {algorithm: delay_by_one}
+  stale_gradients: {algorithm: "delayed:average=global", overlap: true}
+  synchronous_fixed_ring: {graph: ring}
+  synchronous_random_ring: {graph: random_ring}
+scales: [16, 32, 64, 128]
+seeds: [1, 2, 3]
+options:
+  task: imagenet
+  model: resnet50
+  data: {folder: data/imagenet}
+launch: "hvd-gossip launch -n {n} --ranks_per_node 4 train {options}"    # our choice

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 import pytest
+import yaml
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.dbench import papers
+from hvd_gossip.dbench import experiment_file, papers
 
 ROOT = Path(__file__).parents[2]
 
@@ -45,3 +46,21 @@ def test_a_copy_overwrites_nothing(capsys):
     assert Path("mine.yaml").read_text() == papers.FILES["five_minutes"].read_text()
     assert "cannot be written" in refusal(capsys, "dbench_lstm", "--copy", "missing/mine.yaml")
     assert "cannot be combined" in refusal(capsys, "dbench_lstm", "--copy", "other.yaml", "--dry_run")
+
+
+def begin(values):
+    """Leave a folder as an experiment with these entries does."""
+    Path("old.yaml").write_text(yaml.safe_dump(values, sort_keys=False))
+    folder = Path(values["folder"])
+    folder.mkdir(parents=True)
+    experiment_file.save(experiment_file.read(Path("old.yaml")), folder)
+    return folder
+
+
+def test_the_miniature_continues_a_folder_that_has_only_the_first_paper():
+    values = yaml.safe_load(papers.FILES["five_minutes"].read_text())
+    del values["implementations"]["random_ring"], values["implementations"]["delay_by_one"]
+    folder = begin(values)
+    experiment = experiment_file.read(papers.FILES["five_minutes"])
+    experiment_file.check_folder(experiment, folder)
+    assert len(experiment.groups) == 14

@@ -1,9 +1,10 @@
-# The first paper's experiment in miniature (DBench and Ada, arXiv:2509.12213). It needs no downloads.
+# Both papers' experiments in miniature: DBench and Ada (arXiv:2509.12213), and the random ring and delay-by-one
+# (arXiv:2002.01119). It needs no downloads.
 #
 #   hvd-gossip dbench five_minutes
 #   hvd-gossip report runs/five_minutes --out report
 #
-# The graphs and scales are our reading of the paper. The task is a stand-in, and all graphs share one learning rate.
+# The graphs and scales are our reading of the papers. The task is a stand-in, and all methods share one learning rate.
 folder: runs/five_minutes
 implementations:
   C_complete: {algorithm: allreduce}
@@ -11,6 +12,8 @@ implementations:
   D_torus: {graph: torus}
   D_exponential: {graph: exponential}
   Ada: {graph: ada}
+  random_ring: {graph: random_ring}
+  delay_by_one: {algorithm: delay_by_one}
 scales: [12, 96]
 seeds: [1, 2, 3, 4, 5]
 options:

@@ -150,16 +150,20 @@ def recommend(arguments: Any) -> None:
 def dbench(arguments: Any) -> None:
     """Run what is unfinished of an experiment; the exit status is 1 if a run fails."""
     path = papers.find(arguments.experiment)
+    scales = parse_scales(arguments.scales or [])
     if arguments.copy is not None:
-        if arguments.dry_run:
+        if arguments.dry_run or scales:
             raise ValueError("--copy runs nothing, so it cannot be combined with other options.")
         target = Path(arguments.copy).expanduser()
         papers.copy(path, target)
         print(f"edit the copy, then run: hvd-gossip dbench {shlex.quote(str(target))}")
         return
     from hvd_gossip.dbench import execute, experiment_file
+    from hvd_gossip.dbench.experiment import select_scales
 
     experiment = experiment_file.read(path)
+    if scales:
+        experiment = select_scales(experiment, scales)
     if arguments.dry_run:
         execute.dry_run(experiment)
         return
@@ -172,6 +176,14 @@ def dbench(arguments: Any) -> None:
         runs = plotting.counted(len(failed), "run")
         print(f"hvd-gossip: {runs} failed. Run the same command again to retry.", file=sys.stderr)
         sys.exit(1)
+
+
+def parse_scales(words: list[str]) -> list[int]:
+    """Return the values of --scales, which are separated by spaces or commas."""
+    parts = " ".join(words).replace(",", " ").split()
+    if words and not (parts and all(part.isdecimal() for part in parts)):
+        raise ValueError(f"--scales takes numbers of replicas, such as 12 24, but got {' '.join(words)!r}.")
+    return [int(part) for part in parts]
 
 
 def report(arguments: Any) -> None:

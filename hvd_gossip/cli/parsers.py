@@ -273,6 +273,13 @@ def dbench_parser() -> Parser:
         help=f"experiment file in YAML (see docs/dbench.rst), or a bundled experiment: {', '.join(papers.FILES)}",
     )
     parser.add_option(
+        "--scales",
+        nargs="+",
+        action="extend",
+        default=None,
+        help="run only these scales of the experiment, for example 12 24; a later call can run others (default: all)",
+    )
+    parser.add_option(
         "--copy", type=str | None, default=None, help="copy the experiment to this new file for editing, and exit"
     )
     parser.add_option(

@@ -97,7 +97,7 @@ class Splitter(argparse.ArgumentParser):
             elif option.nargs == 0:
                 self.add_argument(*option.flags, dest=name, action="store_true")
             else:
-                self.add_argument(*option.flags, dest=name, action="append", nargs="?")
+                self.add_argument(*option.flags, dest=name, action="append", nargs="*" if option.nargs == "+" else "?")
 
     def error(self, message: str) -> NoReturn:
         """Raise what cannot be split, such as an abbreviation of several options."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import chain
@@ -39,6 +39,7 @@ __all__ = [
     "run_spec",
     "run_specs",
     "runs_of",
+    "select_scales",
     "to_arguments",
 ]
 
@@ -121,6 +122,30 @@ class Experiment:
     def budgets(self) -> list[str]:
         """The entries that hold something else than the epochs equal; there may be one."""
         return [name for name in BUDGETS if getattr(self, name)]
+
+
+@dataclass
+class PartialExperiment(Experiment):
+    """An experiment that runs only some of its scales. Its budget and its stored copy are those of the whole."""
+
+    selected_scales: Sequence[int] = ()
+
+    @property
+    def groups(self) -> list[tuple[str, int]]:
+        """The pairs of an implementation and a selected scale, in the order in which they run."""
+        return [(name, n) for name, n in super().groups if n in self.selected_scales]
+
+
+def select_scales(experiment: Experiment, scales: Sequence[int]) -> Experiment:
+    """Return an experiment that runs only these of its scales.
+
+    Raises:
+        ValueError: no implementation has one of the scales.
+    """
+    known = sorted({n for _, n in experiment.groups})
+    if missing := [n for n in scales if n not in known]:
+        raise ValueError(f"The experiment has no scale {missing[0]}. Choose --scales from {' '.join(map(str, known))}.")
+    return PartialExperiment(**vars(experiment), selected_scales=scales)
 
 
 @dataclass(frozen=True)

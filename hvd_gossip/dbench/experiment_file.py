@@ -181,6 +181,7 @@ def copy_path(folder: Path) -> Path:
 def entries(experiment: Experiment) -> dict[str, Any]:
     """Return what the copy holds: all but what changes no result of a run."""
     values = dataclasses.asdict(experiment)
+    values.pop("selected_scales", None)
     del values["jobs"], values["extend_rates"], values["tune_only"]
     for options in (values["options"], *values["implementations"].values()):
         options.pop("keep_checkpoints", None)

@@ -6,6 +6,7 @@ import dataclasses
 import re
 import shlex
 import unicodedata
+import warnings
 from functools import lru_cache, partial
 from pathlib import Path
 from string import Formatter
@@ -16,6 +17,7 @@ import yaml
 from hvd_gossip.compat.runs import ADDED_OPTIONS, OLD_TUNING, current_options, experiment_layout
 from hvd_gossip.compat.spellings import Tell, current_option, quiet
 from hvd_gossip.compat.warning import warn_renamed
+from hvd_gossip.dbench import papers
 from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.graphs.registry import AUTO
@@ -46,16 +48,34 @@ def read(path: Path) -> Experiment:
         raise ValueError(f"The experiment would overwrite {path} with its own copy. Rename it or change `folder`.")
     # The runs that are left must be comparable with those that are done.
     saved = read_copy(folder)
+    if saved and adds_first_rates(experiment, saved) and papers.is_bundled(path):
+        # Earlier releases shipped these files without learning rates, and the same command must resume their runs.
+        warnings.warn(
+            f"{folder} was begun without learning_rates, so it continues as in {copy_path(folder)}. To tune them, "
+            "copy the experiment with --copy and set another folder.",
+            stacklevel=1,
+        )
+        experiment = dataclasses.replace(saved, folder=experiment.folder)
     for name, default in RECIPE_RULES.items():
         if saved and saved.options[name] != default:
             experiment.options.setdefault(name, saved.options[name])
-    if saved and any(saved.grid(name).learning_rates for name in saved.implementations):
+    if saved and has_rates(saved):
         experiment.tune_by = experiment.tune_by or saved.tune_by
     try:
         check(experiment)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from error
     return experiment
+
+
+def has_rates(experiment: Experiment) -> bool:
+    """Return whether any implementation has learning rates other than the recipe's."""
+    return any(experiment.grid(name).learning_rates for name in experiment.implementations)
+
+
+def adds_first_rates(experiment: Experiment, saved: Experiment) -> bool:
+    """Return whether an experiment has learning rates for a folder whose runs all use the recipe's."""
+    return bool(experiment.learning_rates) and not has_rates(saved)
 
 
 def load(path: Path, tell: Tell) -> Experiment:
@@ -223,12 +243,17 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
     Raises:
         ValueError: they are not; the message names what differs.
     """
-    if (saved := read_copy(folder)) and (differing := conflicts(entries(saved), entries(experiment), folder)):
-        raise ValueError(
-            f"{folder} holds the runs of another experiment (see {copy_path(folder)}), which differs in "
-            f"{', '.join(differing)}. Choose another folder. An existing experiment can only be extended with "
-            "more seeds, scales, implementations and learning rates."
-        )
+    saved = read_copy(folder)
+    if not saved or not (differing := conflicts(entries(saved), entries(experiment), folder)):
+        return
+    advice = "An existing experiment can only be extended with more seeds, scales, implementations and learning rates."
+    if adds_first_rates(experiment, saved):
+        path = shlex.quote(str(copy_path(folder)))
+        advice = f"To resume those runs, which have no learning_rates, use: hvd-gossip dbench {path}"
+    raise ValueError(
+        f"{folder} holds the runs of another experiment (see {copy_path(folder)}), which differs in "
+        f"{', '.join(differing)}. Choose another folder. {advice}"
+    )
 
 
 def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[str]:

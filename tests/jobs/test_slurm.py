@@ -280,6 +280,7 @@ def test_an_experiment_of_the_paper_runs_in_a_larger_batch_job(submit, finish, t
     """A smaller scale fills whole nodes, instead of being spread over all of the job's."""
     values = yaml.safe_load((ROOT / "mpi_scripts/papers/dbench_resnet20.yaml").read_text())
     values |= {"folder": str(tmp_path / "runs"), "scales": [2], "seeds": [1]}
+    del values["learning_rates"], values["extend_rates"]
     values["implementations"] = {"D_ring": values["implementations"]["D_ring"] | {"group_size": "node"}}
     values["options"] |= {"epochs": 1, "data": {"folder": write_cifar(tmp_path)}}
     values["launch"] = values["launch"].replace("--ranks_per_node 6", "--ranks_per_node 2")

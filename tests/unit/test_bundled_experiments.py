@@ -1,5 +1,6 @@
 """The papers' experiments are found by name, can be copied, and continue the folders of their earlier versions."""
 
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,8 @@ import yaml
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import experiment_file, papers
+from hvd_gossip.dbench.experiment import run_specs
+from hvd_gossip.train.recipe import scale
 
 ROOT = Path(__file__).parents[2]
 
@@ -64,3 +67,28 @@ def test_the_miniature_continues_a_folder_that_has_only_the_first_paper():
     experiment = experiment_file.read(papers.FILES["five_minutes"])
     experiment_file.check_folder(experiment, folder)
     assert len(experiment.groups) == 14
+
+
+@pytest.mark.parametrize("name", sorted(papers.FILES.keys() - {"five_minutes"}))
+def test_the_learning_rates_surround_that_of_the_recipe_at_every_scale(name):
+    experiment = experiment_file.load(papers.FILES[name], print)
+    config = run_specs(experiment)[0].config()
+    recipe = import_module(f"hvd_gossip.tasks.{config.task.replace('acoustic', 'kaldi')}").RECIPE
+    for n in experiment.scales:
+        peaks = [rate * scale(config.lr, n) for rate in experiment.learning_rates]
+        assert min(peaks) < min(n * recipe.lr, recipe.max_lr) < max(peaks)
+    assert len(experiment.seeds) == 5
+
+
+def test_a_folder_that_was_begun_without_learning_rates_goes_on_without_them():
+    values = yaml.safe_load(papers.FILES["dbench_lstm"].read_text()) | {"seeds": [1, 2, 3]}
+    del values["learning_rates"], values["extend_rates"], values["options"]["lr"]
+    folder = begin(values)
+    with pytest.warns(UserWarning, match="begun without learning_rates.*set another folder"):
+        experiment = experiment_file.read(ROOT / "mpi_scripts/papers/dbench_lstm.yaml")
+    experiment_file.check_folder(experiment, folder)
+    assert run_specs(experiment) == run_specs(experiment_file.read(Path("old.yaml")))
+    # Whoever has edited the file wants what it says.
+    Path("edited.yaml").write_text(papers.FILES["dbench_lstm"].read_text().replace("[1, 2, 4]", "[1, 2]"))
+    with pytest.raises(ValueError, match="use: hvd-gossip dbench runs/dbench_lstm/experiment.yaml$"):
+        experiment_file.check_folder(experiment_file.read(Path("edited.yaml")), folder)

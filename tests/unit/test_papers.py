@@ -20,7 +20,7 @@ FULL_SIZE = {
     "spectral_gap_speech": (84, 128),
     "spectral_gap_imagenet": (84, 128),
 }
-"""The number of runs and the largest scale."""
+"""The number of runs that try the first three learning rates, and the largest scale."""
 
 
 def dry_run(path, capsys):

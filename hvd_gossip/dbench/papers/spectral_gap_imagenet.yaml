@@ -1,5 +1,5 @@
 # (A)D-PSGD with a larger spectral gap (arXiv:2002.01119) at full size: ImageNet.
-# Set the data folder, and run it inside a batch job; see docs/dbench.rst.
+# Set the data folder in a copy (--copy), and run it inside a batch job; see docs/dbench.rst.
 #
 # Our reading, not confirmed by the paper: the model, the scales, asynchronous rings that average in pairs, and the
 # equation of delay-by-one.
@@ -15,7 +15,10 @@ implementations:
   synchronous_fixed_ring: {graph: ring}
   synchronous_random_ring: {graph: random_ring}
 scales: [16, 32, 64, 128]
-seeds: [1, 2, 3]
+seeds: [1, 2, 3, 4, 5]
+# The peak learning rate is n times these. The middle one is the recipe's.
+learning_rates: [0.00625, 0.0125, 0.025]
+extend_rates: 4
 options:
   task: imagenet
   model: resnet50

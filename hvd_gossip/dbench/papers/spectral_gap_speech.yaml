@@ -1,5 +1,5 @@
 # (A)D-PSGD with a larger spectral gap (arXiv:2002.01119) at full size: an acoustic model on Switchboard.
-# Set the data folder, and run it inside a batch job; see docs/dbench.rst.
+# Set the data folder in a copy (--copy), and run it inside a batch job; see docs/dbench.rst.
 #
 # The paper states an LSTM, 2,000 hours of speech, and 64 and 128 GPUs. It reports word error rates, which need a
 # decoder; these runs report the accuracy of frames.
@@ -17,13 +17,18 @@ implementations:
   synchronous_fixed_ring: {graph: ring}
   synchronous_random_ring: {graph: random_ring}
 scales: [16, 32, 64, 128]
-seeds: [1, 2, 3]
+seeds: [1, 2, 3, 4, 5]
+# The peak learning rate is the square root of n times these, so that one grid suits all scales.
+# The recipe's peak is 0.32.
+learning_rates: [0.025, 0.05, 0.1]
+extend_rates: 4
 options:
   task: acoustic
   model: blstm
   epochs: 16
   data: {folder: data/switchboard}    # features and alignments in Kaldi's format
   lr:
+    scaling: sqrt
     warmup_epochs: 10
     decay: step                       # by the square root of 2 in each later epoch
     factor: 0.7071

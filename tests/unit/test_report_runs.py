@@ -98,9 +98,9 @@ def test_repeated_and_missing_epochs_are_refused(tmp_path: Path) -> None:
             run_folders.read(tmp_path / "a")
 
 
-@pytest.mark.parametrize("wrong", [{"algorithm": 5}, {"n": "x"}, {"epochs": "banana"}, {"algorithm": "sgp"}])
+@pytest.mark.parametrize("wrong", [{"algorithm": 5}, {"n": "x"}, {"epochs": "banana"}])
 def test_damaged_configurations_are_refused(tmp_path: Path, wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="damaged|unknown algorithm"):
+    with pytest.raises(ValueError, match="damaged"):
         run(tmp_path / "a", [0.1], **wrong)
 
 

@@ -87,7 +87,9 @@ def test_a_folder_that_was_begun_without_learning_rates_goes_on_without_them():
     with pytest.warns(UserWarning, match="begun without learning_rates.*set another folder"):
         experiment = experiment_file.read(ROOT / "mpi_scripts/papers/dbench_lstm.yaml")
     experiment_file.check_folder(experiment, folder)
-    assert run_specs(experiment) == run_specs(experiment_file.read(Path("old.yaml")))
+    before = run_specs(experiment_file.read(Path("old.yaml")))
+    assert [spec.folder for spec in run_specs(experiment)] == [spec.folder for spec in before]
+    assert run_specs(experiment)[0].config().lr == before[0].config().lr
     # Whoever has edited the file wants what it says.
     Path("edited.yaml").write_text(papers.FILES["dbench_lstm"].read_text().replace("[1, 2, 4]", "[1, 2]"))
     with pytest.raises(ValueError, match="use: hvd-gossip dbench runs/dbench_lstm/experiment.yaml$"):

@@ -6,6 +6,7 @@ centralized implementations C_… and decentralized ones D_….
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import re
 import shlex
@@ -181,13 +182,24 @@ class RunSpec:
         Raises:
             ValueError: an option is unknown, or a value is impossible.
         """
-        parser = train_parser()
+        # Parsing is slow, and the runs of an implementation differ only in values that the experiment has checked.
+        shared = {name: value for name, value in self.options.items() if name not in ENTRIES}
         try:
-            values = parser.instantiate(parser.parse_args(to_arguments(self.options)))
+            config = copy.deepcopy(parse_arguments(*to_arguments(shared)))
         except (ArgumentError, TypeError) as error:
             parse_values(TrainConfig, self.options)  # names the value that does not fit
             raise ValueError(str(error)) from error
-        return to_dataclass(TrainConfig, values)
+        config.run = self.options.get("run")
+        config.seed = self.options.get("seed", config.seed)
+        config.lr.base = self.options.get("lr.base")
+        return config
+
+
+@lru_cache(maxsize=256)
+def parse_arguments(*arguments: str) -> TrainConfig:
+    """Return the configuration that hvd-gossip train reads from its arguments."""
+    parser = train_parser()
+    return to_dataclass(TrainConfig, parser.instantiate(parser.parse_args(list(arguments))))
 
 
 @lru_cache(maxsize=1)

@@ -37,13 +37,13 @@ def load_task(config: TrainConfig) -> Task:
     return load_once(config.task, config.data.folder, **configuration.folder_options(vars(config.data)))
 
 
-def resolved(config: TrainConfig, n: int) -> tuple[TrainConfig, Task]:
-    """Return the options of a run of n replicas with the recipe filled in, and its samples.
+def resolved(config: TrainConfig, n: int, task: Task | None = None) -> tuple[TrainConfig, Task]:
+    """Return the options of a run of n replicas with the recipe filled in, and its samples, unless they are given.
 
     Raises:
         ValueError: data is missing.
     """
-    task = setup.select_samples(load_task(config), config)
+    task = task or setup.select_samples(load_task(config), config)
     return configuration.resolve(setup.keep_algorithm(config, n), task, n), task
 
 

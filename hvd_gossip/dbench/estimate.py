@@ -2,62 +2,34 @@
 
 from __future__ import annotations
 
-import dataclasses
 import heapq
-import io
 import math
-import time
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
-
-import numpy as np
-import torch
 
 from hvd_gossip import tasks
 from hvd_gossip.dbench import budgets, runs
 from hvd_gossip.dbench.compare import format_bytes
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, runs_of
 from hvd_gossip.dbench.seed_noise import SeedNoise, planned
-from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.train import setup
+from hvd_gossip.dbench.trials import Trials
 from hvd_gossip.train.backends import device, evaluation
-from hvd_gossip.train.backends.simulated import SimulatedBackend
-from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
-from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.utils import allocator
 from hvd_gossip.utils.terminal import duration
 
 __all__ = ["effort", "total_seconds", "visible_differences"]
 
-TRIAL_REPLICAS, TRIAL_STEPS, TRIAL_SECONDS = 8, 12, 1.0
 RECORD_BYTES, EPOCH_SECONDS, RUN_SECONDS = 16_000, 0.1, 2.0
 """About what the records of an epoch take on the disk and to be written, and the start of a run."""
 USUAL_DEVIATION = 0.3
 """Points between seeds that the example of a dry run assumes, until finished runs tell."""
 
 
-class Trial(NamedTuple):
-    """What a few steps of an implementation have cost, for each replica.
-
-    Attributes:
-        training: seconds for a sample.
-        evaluation: seconds for a test sample.
-        checkpoint: bytes.
-        model: bytes of the merged model.
-    """
-
-    training: float
-    evaluation: float
-    checkpoint: float
-    model: float
-
-
 def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simulated: bool) -> str:
     """Return a sentence on the time and the disk that runs take, by a few simulated steps of each implementation."""
-    trials: dict[str, Trial] = {}
+    trials = Trials()
+    samples: dict[tuple[str, str], tasks.Task] = {}
     seconds, disk, passing, parent = [], 0.0, 0.0, Path(experiment.folder).expanduser()
     has_begun = any(runs_of(parent, name) for name in experiment.implementations)
     device.share_cores(jobs)
@@ -67,11 +39,13 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             if tasks.is_user_task((config := spec.config()).task) and not has_begun:
                 # A dry run is also how one looks at an experiment of somebody else.
                 raise ValueError(f"an estimate would execute {config.task}. Start with one seed and add more later.")
-            config, task = budgets.resolved(config, spec.n)
+            # Choosing the samples of a large dataset is slow, and the seed hardly changes their number.
+            data = config.task, repr(config.data)
+            config, task = budgets.resolved(config, spec.n, samples.get(data))
+            samples[data] = task
             assert config.epochs
-            if spec.implementation not in trials:
-                trials[spec.implementation] = try_steps(config, task)
-            trial, evaluations = trials[spec.implementation], math.ceil(config.epochs / config.evaluate_every)
+            trial = trials.of(spec.implementation, config, task)
+            evaluations = math.ceil(config.epochs / config.evaluate_every)
             each = 0 if config.evaluate == "averaged" else evaluation.count_replica_samples(config, task)
             tested = evaluations * (len(task.test) + spec.n * each)
             work = config.epochs * len(task.train) * trial.training + tested * trial.evaluation
@@ -99,35 +73,6 @@ def total_seconds(seconds: Iterable[float], jobs: int) -> float:
     for length in seconds:
         heapq.heapreplace(ends, ends[0] + length)
     return max(ends)
-
-
-def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
-    """Simulate a few steps of a few replicas on a ring, unless the algorithm chooses its own groups."""
-    n, data = min(config.n or 1, TRIAL_REPLICAS), dataclasses.replace(config.data, dirichlet=None, workers=0)
-    compression = config.compression if config.compression == "int4" else "none"
-    graph = AUTO if setup.method_of(config).chooses_groups else "ring"
-    config = dataclasses.replace(
-        config, n=n, data=data, graph=graph, clock=ClockConfig(), compression=compression, group_size=None,
-        failures=None, init_from=None, keep_epochs=False, fit_to_link=False, compile=False,
-        precision="auto" if config.precision == "fp16" else config.precision,
-    )  # fmt: skip
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)
-        parts = setup.Setup(config, task, *setup.build_method(config, n))
-        backend = (AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend)(parts)
-    backend.start_epoch(0)
-    times = [time.perf_counter()]
-    while len(times) <= TRIAL_STEPS and sum(np.diff(times)[1:]) < TRIAL_SECONDS and backend.load_batches():
-        backend.step()
-        times.append(time.perf_counter())
-    step = float(np.median(np.diff(times)[1:] if len(times) > 2 else np.diff(times)))
-    task = backend.task
-    begin = time.perf_counter()
-    sums = evaluation.totals(backend.model, task, next(backend.model.parameters()).device, size=len(task.test))
-    tested = (time.perf_counter() - begin) / float(sums[2])
-    torch.save(backend.state_dict(), file := io.BytesIO())
-    model = sum(tensor.nbytes for tensor in (*backend.model.parameters(), *backend.model.buffers()))
-    return Trial(step * backend.steps_per_epoch / len(task.train), tested, file.tell() / n, model)
 
 
 def visible_differences(experiment: Experiment) -> str:

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from hvd_gossip.dbench.budgets import resolved
-from hvd_gossip.dbench.estimate import try_steps
 from hvd_gossip.dbench.step_costs import step_costs
+from hvd_gossip.dbench.trials import try_steps
 from hvd_gossip.graphs.analysis.cost import staged_mean_seconds
 from hvd_gossip.graphs.analysis.machine import Link, Machine, parse_links
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Recommendation, recommend

@@ -161,7 +161,7 @@ def dbench(arguments: Any) -> None:
     from hvd_gossip.dbench import execute, experiment_file
     from hvd_gossip.dbench.experiment import select_scales
 
-    experiment = experiment_file.read(path)
+    experiment = experiment_file.read(path, arguments.dry_run)
     if scales:
         experiment = select_scales(experiment, scales)
     if arguments.dry_run:

@@ -22,8 +22,10 @@ from hvd_gossip.dbench.launch import (
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
 from hvd_gossip.tasks.source_files import changed_files, source_digests
 from hvd_gossip.tasks.user_task import check_file
+from hvd_gossip.train import extension
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.train.records.data_record import edited_files
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.terminal import duration
@@ -88,6 +90,10 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
                 check_task_file(spec)
             except ValueError as error:
                 progress(f"warning: {error}")
+        try:
+            check_extension(experiment)
+        except ValueError as error:
+            progress(f"warning: {error}")
         for note in data_notes(folder):
             progress(f"warning: {note}")
     return failed
@@ -119,10 +125,29 @@ def check_task_file(spec: RunSpec) -> None:
         if not before or before == files or not run_folder.has_begun(path.parent):
             continue
         if run_folder.read_config(path.with_name(run_folder.CONFIG)).get("task") == task:
-            raise ValueError(
-                f"{', '.join(changed_files(before, files))} has changed since {path.parent} was trained, so further "
-                "runs would not be comparable. Restore the code, or set another folder in the experiment."
-            )
+            raise ValueError(describe_edit(changed_files(before, files), path.parent))
+
+
+def check_extension(experiment: Experiment) -> None:
+    """Check that the extension has the code with which the experiment's runs have been trained.
+
+    Raises:
+        ValueError: it has been edited since.
+    """
+    if experiment.extension is None:
+        return
+    files = source_digests(extension.check_file(experiment.extension))
+    for path in sorted(Path(experiment.folder).expanduser().glob(f"*/{run_folder.ABOUT}")):
+        if edited := edited_files(path.parent, files, "extension"):
+            raise ValueError(describe_edit(edited, path.parent))
+
+
+def describe_edit(files: list[str], run: Path) -> str:
+    """Return the message that refuses further runs after an edit of these files."""
+    return (
+        f"{', '.join(files)} has changed since {run} was trained, so further runs would not be comparable. Restore "
+        "the code, or set another folder in the experiment."
+    )
 
 
 def data_notes(folder: Path) -> list[str]:
@@ -160,7 +185,10 @@ def dry_run(experiment: Experiment) -> None:
         rates = {(name, n): experiment.grid(name).learning_rates[0] for name, n in still_open}
         specs = run_specs(experiment, rates)
         unfinished += [spec for spec in specs if not spec.is_tuning and (spec.implementation, spec.n) in rates]
-    print(f"# {estimate.effort(experiment, unfinished, count_jobs(experiment), is_simulated(experiment))}")
+    if experiment_file.previews_extension(experiment):
+        print(f"# methods are not checked and costs not estimated, because that would execute {experiment.extension}")
+    else:
+        print(f"# {estimate.effort(experiment, unfinished, count_jobs(experiment), is_simulated(experiment))}")
     if not experiment.tune_only:
         print(f"# {estimate.visible_differences(experiment)}")
 
@@ -234,6 +262,7 @@ def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[E
             while waiting and len(running) < jobs:
                 spec = waiting.pop(0)
                 check_task_file(spec)
+                check_extension(experiment)
                 running.append((spec, start_run(experiment, spec, jobs), time.monotonic()))
             time.sleep(POLL_SECONDS)
             for entry in [entry for entry in running if entry[1].poll() is not None]:

@@ -44,9 +44,9 @@ __all__ = [
     "to_arguments",
 ]
 
-RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress")
+RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress", "extension")
 """Options of a run that the experiment sets itself."""
-ENTRIES = {"run": "folder", "seed": "seeds", "n": "scales", "lr.base": "learning_rates"}
+ENTRIES = {"run": "folder", "seed": "seeds", "n": "scales", "lr.base": "learning_rates", "extension": "extension"}
 """The entries of an experiment that reserved options come from."""
 GRID = ("scales", "seeds", "learning_rates")
 """The entries of an experiment that an implementation can override, and that can be extended later."""
@@ -105,6 +105,8 @@ class Experiment:
     tune_only: bool = False
     """Whether to stop after trying the learning rates on validation samples, for example in runs that are shorter than
     the real ones. The test set is then never used."""
+    extension: str | None = None
+    """A FILE.py that registers algorithms, graphs or compressors for all runs."""
 
     def grid(self, name: str) -> Grid:
         """Return the scales, seeds and learning rates of an implementation."""
@@ -189,6 +191,7 @@ class RunSpec:
         except (ArgumentError, TypeError) as error:
             parse_values(TrainConfig, self.options)  # names the value that does not fit
             raise ValueError(str(error)) from error
+        config.extension = self.options.get("extension")
         config.run = self.options.get("run")
         config.seed = self.options.get("seed", config.seed)
         config.lr.base = self.options.get("lr.base")
@@ -260,6 +263,8 @@ def run_spec(
         options["graph"] = f"{ADA}:k_min=2"
     if uses_default(options) and began_with_dpsgd(parent):
         options["algorithm"] = "dpsgd"
+    if experiment.extension is not None:
+        options["extension"] = experiment.extension
     if learning_rate is not None:
         options["lr.base"] = learning_rate
     if validates:

@@ -21,23 +21,24 @@ from hvd_gossip.dbench import papers
 from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.train import setup
-from hvd_gossip.train.config import RECIPE_RULES, check_simulated
+from hvd_gossip.train import extension, setup
+from hvd_gossip.train.config import RECIPE_RULES, check_simulated, check_values
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.options import parse_values
 from hvd_gossip.utils.yaml_files import read_mapping, values_of
 
-__all__ = ["Outline", "check_folder", "outline", "read", "save"]
+__all__ = ["Outline", "check_folder", "outline", "previews_extension", "read", "save"]
 
 MAX_RUNS = 10_000
 
 
-def read(path: Path) -> Experiment:
+def read(path: Path, is_dry_run: bool = False) -> Experiment:
     """Read and check an experiment.
 
     Args:
         path: its YAML file.
+        is_dry_run: whether to leave its extension unexecuted if `previews_extension` says so.
 
     Raises:
         ValueError: the file cannot be read, or the experiment cannot be run.
@@ -62,10 +63,26 @@ def read(path: Path) -> Experiment:
     if saved and has_rates(saved):
         experiment.tune_by = experiment.tune_by or saved.tune_by
     try:
-        check(experiment)
+        is_preview = is_dry_run and previews_extension(experiment)
+        if is_preview:
+            extension.check_file(str(experiment.extension))
+        else:
+            extension.load(experiment.extension)
+        check(experiment, checks_methods=not is_preview)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from error
     return experiment
+
+
+def previews_extension(experiment: Experiment) -> bool:
+    """Return whether an experiment has an extension that a dry run must not execute.
+
+    A dry run is also how one looks at an experiment of somebody else. A budget cannot be computed without the code.
+    """
+    if experiment.extension is None or experiment.budgets:
+        return False
+    saved = read_copy(Path(experiment.folder).expanduser())
+    return saved is None or saved.extension != experiment.extension
 
 
 def has_rates(experiment: Experiment) -> bool:
@@ -131,8 +148,12 @@ def train_options(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
     return current_options(options, tell)
 
 
-def check(experiment: Experiment) -> None:
+def check(experiment: Experiment, checks_methods: bool = True) -> None:
     """Check that every run of an experiment is possible, before the first one starts.
+
+    Args:
+        experiment: the experiment.
+        checks_methods: whether to build the algorithms and graphs, which needs the experiment's extension.
 
     Raises:
         ValueError: an option or a run is impossible; the message names it.
@@ -159,6 +180,9 @@ def check(experiment: Experiment) -> None:
     for spec in run_specs(experiment):
         try:
             config = spec.config()
+            if not checks_methods:
+                check_values(config, spec.n)
+                continue
             if simulation_arguments(shlex.split(experiment.launch)):
                 check_simulated(config)
                 setup.method_of(config, is_simulated=True)
@@ -219,6 +243,7 @@ def save(experiment: Experiment, folder: Path) -> None:
         old = entries(saved)
         added = {name: list(dict.fromkeys(old[name] + values[name])) for name in GRID}
         values = old | added | {"implementations": old["implementations"] | values["implementations"]}
+        values["extension"] = experiment.extension or saved.extension
         if values == old:
             return
     write(copy_path(folder), yaml.safe_dump(values, sort_keys=False).encode())

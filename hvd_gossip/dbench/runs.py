@@ -115,8 +115,7 @@ class Run:
     @property
     def code(self) -> str | None:
         """A short checksum of the task file's code in all epochs of the run, or None if that was not recorded."""
-        versions = [self.info["task"].get(name) for name in ("files", "later_files")]
-        return digest(json.dumps(versions, sort_keys=True).encode())[:6] if versions[0] else None
+        return code_checksum(self.info["task"])
 
     @property
     def has_four_bits(self) -> bool:
@@ -218,6 +217,12 @@ class Run:
         return None if isinstance(self.norms_or_reason, str) else self.norms_or_reason
 
 
+def code_checksum(entry: Mapping[str, Any]) -> str | None:
+    """Return a short checksum of the code that about.json records for a task or an extension, or None."""
+    versions = [entry.get(name) for name in ("files", "later_files")]
+    return digest(json.dumps(versions, sort_keys=True).encode())[:6] if versions[0] else None
+
+
 def score(value: float | None, higher_is_better: bool) -> float:
     """Return a metric as a score, where higher is better; minus infinity where the run has diverged.
 
@@ -315,19 +320,23 @@ def data_differences(runs: Sequence[Run]) -> list[str]:
 
 
 def code_differences(runs: Sequence[Run]) -> list[str]:
-    """Return a sentence for each task file that was edited between its runs, and for each run that saw an edit."""
+    """Return a sentence for each file of the user that was edited between runs, and for each run that saw an edit."""
     versions: dict[str, dict[str, Run]] = {}
     for run in runs:
         if run.code:
             versions.setdefault(run.config["task"], {}).setdefault(run.code, run)
+        if code := code_checksum(run.info.get("extension", {})):
+            versions.setdefault(f"the extension {run.config.get('extension')}", {}).setdefault(code, run)
     sentences = [
         f"{task} has changed between the runs, so their results are not comparable: "
         + "; ".join(f"code {code} in {run.folder}" for code, run in list(first_runs.items())[:MAX_NAMED])
         for task, first_runs in versions.items()
         if len(first_runs) > 1
     ]
-    edited = (run for run in runs if run.info["task"].get("later_files"))
-    return sentences + [f"{run.folder}: its task file has changed during the run" for run in edited]
+    for entry, title in (("task", "task file"), ("extension", "extension")):
+        edited = (run for run in runs if run.info.get(entry, {}).get("later_files"))
+        sentences += [f"{run.folder}: its {title} has changed during the run" for run in edited]
+    return sentences
 
 
 def runs_by_data(runs: list[Run]) -> list[list[Run]]:

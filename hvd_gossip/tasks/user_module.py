@@ -14,7 +14,7 @@ from types import ModuleType
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.utils.model_state import is_of_user
 
-__all__ = ["explained", "import_file", "import_root"]
+__all__ = ["SearchPath", "explained", "import_file", "import_root"]
 
 
 class SearchPath:
@@ -71,11 +71,11 @@ def is_taken(module: str, folder: Path) -> bool:
     return origin is None or Path(origin).resolve() not in (folder / f"{module}.py", folder / module / "__init__.py")
 
 
-def import_file(path: Path) -> ModuleType:
+def import_file(path: Path, search_path: SearchPath = SEARCH_PATH) -> ModuleType:
     """Run a file, given by its resolved path, as the module that `import` makes of it where that name is free."""
     root = import_root(path)
     names = [*path.parent.relative_to(root).parts, path.stem.replace(".", "_")]
-    SEARCH_PATH.enter([root, path.parent], names[0])
+    search_path.enter([root, path.parent], names[0])
     is_free = "." not in path.stem and not is_taken(names[0], root)
     spec = importlib.util.spec_from_file_location(".".join(names) if is_free else f"hvd_gossip_task_{names[-1]}", path)
     if not spec or not spec.loader:

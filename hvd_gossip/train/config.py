@@ -64,7 +64,7 @@ MAX_CONCENTRATION = 1e6
 RESUMABLE_OPTIONS = (
     "run", "device", "elastic", "progress", "overlap", "merge", "checkpoint_every", "norms_every", "probe_every",
     "evaluate_every", "placement", "on_failure", "on_divergence", "data.workers", "data.folder", "fit_recipe",
-    "transport", "evaluate", "keep_checkpoints", "checkpoint_gap", "compile", "recipe_version",
+    "transport", "evaluate", "keep_checkpoints", "checkpoint_gap", "compile", "recipe_version", "extension",
 )  # fmt: skip
 """Options that may differ when a run is resumed: they change no step that was taken."""
 RECIPE_RULES: dict[str, Any] = {"fit_recipe": True, "recipe_version": 2}

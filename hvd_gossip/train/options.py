@@ -225,3 +225,5 @@ class TrainConfig:
     recipe_version: Literal[1, 2] | None = None
     """With 1, cifar10, imagenet, wikitext2 and Kaldi files have the defaults and the augmentation of release 0.4.1
     (default: 2; a resumed run keeps its version)."""
+    extension: str | None = None
+    """A FILE.py that registers your own algorithms, graphs or compressors by name; see docs/extending.rst."""

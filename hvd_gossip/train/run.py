@@ -16,7 +16,7 @@ from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.tasks import LOADED_ONCE, Task
 from hvd_gossip.tasks.folder import find_folder
-from hvd_gossip.train import adaptive_graph, config as configuration, setup
+from hvd_gossip.train import adaptive_graph, config as configuration, extension, setup
 from hvd_gossip.train.backends import device
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
@@ -56,6 +56,7 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     if not ranks.is_same(options, "compare the configuration"):
         ranks.check_all_same(options)
     ranks.run_collectively(lambda: check_transport("transport", config.transport))
+    ranks.run_collectively(lambda: extension.load(config.extension))
     if config.elastic:
         # Rank 0 looks for the parts of the run: another rank may see its new folder already.
         config = from_first(ranks, partial(choose_part, config, size))
@@ -127,6 +128,7 @@ def simulate(config: TrainConfig) -> Path:
     n = config.n
     if n is None:
         raise ValueError("The number of replicas is missing. Set it with -n.")
+    extension.load(config.extension)
     setup.method_of(config, is_simulated=True)
     if config.elastic:
         config = choose_part(config, n)

@@ -26,6 +26,7 @@ from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
+from hvd_gossip.train.extension import loaded_files
 from hvd_gossip.train.final_model import write_final_model
 from hvd_gossip.train.interruptions import (
     DIVERGED_STATUS,
@@ -38,7 +39,13 @@ from hvd_gossip.train.interruptions import (
 )
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Saved, Stage, complete_checkpoints, read_files
-from hvd_gossip.train.records.data_record import describe_data, record_data, record_edit, warn_of_other_origin
+from hvd_gossip.train.records.data_record import (
+    describe_data,
+    record_data,
+    record_edit,
+    record_edit_of,
+    warn_of_other_origin,
+)
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.merged import MERGED, is_current
@@ -153,12 +160,12 @@ class Trainer:
             self._checkpoints = self._open_folder()
             if from_first(self.group, self._is_done_without_checkpoints):
                 recorder.say(f"all {self.epochs} epochs are already done; no checkpoint was kept")
-                from_first(self.group, lambda: record_edit(self.folder, self.task, will_train=False))
+                from_first(self.group, lambda: self._record_edits(will_train=False))
                 self._show_kept_model()
                 return self.folder
             self._resume()
             was_done = state.epoch >= self.epochs
-            is_edited = from_first(self.group, lambda: record_edit(self.folder, self.task, will_train=not was_done))
+            is_edited = from_first(self.group, lambda: self._record_edits(will_train=not was_done))
             self.group.run_collectively(lambda: recorder.open(state.epoch))
             self._interruptions = Interruptions(
                 lambda: self.group.rank == 0,
@@ -428,8 +435,20 @@ class Trainer:
             # These lines are no progress display: the logs of an experiment's runs need them too.
             for line in describe_data(self.task.summary, self.config.data.validation is not None):
                 print(f"{self.folder}: {line}", flush=True)
-        replicas = self.config.n or 1
-        save_about(self.folder, self.task, self.backend.model, replicas, self.backend.is_simulated, self._algorithm)
+        save_about(
+            self.folder,
+            self.task,
+            self.backend.model,
+            self.config.n or 1,
+            self.backend.is_simulated,
+            self._algorithm,
+            loaded_files(self.config.extension),
+        )
+
+    def _record_edits(self, will_train: bool) -> bool:
+        """Warn of edits of the user's files, and return whether the task has been edited."""
+        record_edit_of("extension", self.folder, loaded_files(self.config.extension), will_train)
+        return record_edit(self.folder, self.task, will_train)
 
     def _describe_computation(self) -> None:
         """Print what the options mean on this machine. The logs of an experiment's runs need this line too."""

@@ -233,3 +233,19 @@ def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_
     # One seed decides nothing.
     assert shown.count(": inconclusive. ") == 4
     assert "on average over 4 graphs" in shown
+
+
+def test_an_extension_works_on_ranks_and_in_the_simulations_of_an_experiment(cli, tmp_path):
+    (extension := tmp_path / "own_names.py").write_text(
+        "from hvd_gossip import algorithms, graphs\n"
+        "algorithms.ALGORITHMS['mine'] = lambda: algorithms.algorithm('dpsgd')\n"
+        "graphs.GRAPHS['pair'] = lambda n: [(0, 1)]\n"
+    )
+    losses = []
+    for folder, launch in (("ranks", None), ("simulated", "hvd-gossip simulate -n {n} {options}")):
+        values = {"folder": str(tmp_path / folder), "extension": str(extension), "scales": [2], "seeds": [1]}
+        values["implementations"] = {"own": {"algorithm": "mine", "graph": "pair", "epochs": 1, "data.fraction": 0.2}}
+        (tmp_path / "file.yaml").write_text(yaml.safe_dump(values | {"launch": launch}))
+        cli(0, "dbench", tmp_path / "file.yaml").check()
+        losses.append(records(tmp_path / folder / "own-n2-s1")[0]["train_loss"])
+    assert losses[0] == pytest.approx(losses[1], rel=1e-4)

@@ -10,6 +10,7 @@ from code_blocks import examples
 from extending import run
 
 from hvd_gossip.algorithms import ALGORITHMS, algorithm
+from hvd_gossip.cli.main import main
 from hvd_gossip.compression import COMPRESSORS
 from hvd_gossip.graphs import GRAPHS
 from hvd_gossip.train.records import log
@@ -25,7 +26,7 @@ def test_names_of_a_user_work_on_the_command_line(tmp_path: Path, monkeypatch: p
     assert isinstance(algorithm("choco:compressor=int8").compressor, variables["Int8"])  # type: ignore[attr-defined]
     (tmp_path / "line.py").write_text(examples("own_model.rst")[0])
     options = ["--algorithm", "half_gossip", "--graph", "ring_and_mean:period=3", "--task", str(tmp_path / "line.py")]
-    variables["main"](["simulate", "-n", "4", "--progress", "none", "--run", str(tmp_path / "run"), *options])
+    main(["simulate", "-n", "4", "--progress", "none", "--run", str(tmp_path / "run"), *options])
     assert log.read(tmp_path / "run" / "metrics.jsonl")[-1]["error"] < 0.01
 
 

@@ -29,6 +29,7 @@ CASES = {
         "clock.link": "inter_node:latency=0.01", "clock.ranks_per_node": 2, "clock.parameters": 1e6,
         "data.fraction": 0.9, "evaluate": "averaged", "keep_checkpoints": 1, "checkpoint_gap": 5, "precision": "bf16",
         "channels_last": True, "compile": False, "recipe_version": 1, "optimizer.clip_norm": 0.5,
+        "extension": "small.py",
     },
     "deaths": {
         "group_size": 2, "failures": "1@1", "on_failure": "continue", "data.on_failure": "drop",

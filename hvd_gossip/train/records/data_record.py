@@ -20,6 +20,7 @@ __all__ = [
     "edited_files",
     "record_data",
     "record_edit",
+    "record_edit_of",
     "warn_of_other_origin",
 ]
 
@@ -99,9 +100,9 @@ def check_same_data(folder: Path, task: Task) -> None:
         warnings.warn(message, stacklevel=2)
 
 
-def edited_files(folder: Path, files: Mapping[str, str] | None) -> list[str]:
-    """Return the files of a task whose code is not what a run has last trained, as far as the run has recorded it."""
-    stored = read_about(folder)["task"] if has_begun(folder) else {}
+def edited_files(folder: Path, files: Mapping[str, str] | None, entry: str = "task") -> list[str]:
+    """Return the files of the "task" or "extension" whose code is not what a run has last recorded."""
+    stored = read_about(folder).get(entry, {}) if has_begun(folder) else {}
     before = stored.get("later_files") or stored.get("files")
     # The task file may have been renamed.
     if not before or not files or sorted(before.values()) == sorted(files.values()):
@@ -111,7 +112,12 @@ def edited_files(folder: Path, files: Mapping[str, str] | None) -> list[str]:
 
 def record_edit(folder: Path, task: Task, will_train: bool) -> bool:
     """Return whether the task file has been edited. Warn of it, and note it in about.json if training goes on."""
-    if not (edited := edited_files(folder, task.files)):
+    return record_edit_of("task", folder, task.files, will_train)
+
+
+def record_edit_of(entry: str, folder: Path, files: Mapping[str, str] | None, will_train: bool) -> bool:
+    """Do `record_edit` for the files of the "task" or the "extension"."""
+    if not (edited := edited_files(folder, files, entry)):
         return False
     effect = "The remaining epochs use the new code" if will_train else "Its results are those of the old code"
     warnings.warn(
@@ -121,7 +127,7 @@ def record_edit(folder: Path, task: Task, will_train: bool) -> bool:
     )
     if will_train:
         about = read_about(folder)
-        about["task"]["later_files"] = task.files
+        about[entry]["later_files"] = files
         write_about(folder, about)
     return True
 

@@ -242,11 +242,19 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
 
 
 def save_about(
-    folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool, method: Algorithm | None = None
+    folder: Path,
+    task: Task,
+    model: nn.Module,
+    replicas: int,
+    is_simulated: bool,
+    method: Algorithm | None = None,
+    extension_files: dict[str, str] | None = None,
 ) -> None:
     """Write about.json, unless a run that is resumed has done so."""
-    # A run that failed before it saved anything starts again, perhaps with a corrected task file.
-    if has_begun(folder) or ((folder / ABOUT).exists() and not read_about(folder)["task"].get("files")):
+    # A run that failed before it saved anything starts again, perhaps with a corrected task file or extension.
+    if has_begun(folder):
+        return
+    if (folder / ABOUT).exists() and not (extension_files or read_about(folder)["task"].get("files")):
         return
     versions = {
         "python": platform.python_version(),
@@ -266,6 +274,7 @@ def save_about(
             "files": task.files,
         },
         "method": None if method is None else MethodTraits.of(method)._asdict(),
+        "extension": {"files": extension_files},
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
         "simulated": is_simulated,
@@ -321,4 +330,6 @@ def read_about(folder: Path) -> dict[str, Any]:
     method = values.get("method") or dict.fromkeys(MethodTraits._fields, False)
     if not isinstance(method, dict) or not all(isinstance(method.get(trait), bool) for trait in MethodTraits._fields):
         raise ValueError(f"{path} is damaged: got method {method!r}")
+    if not isinstance(values.get("extension", {}), dict):
+        raise ValueError(f"{path} is damaged: got extension {values['extension']!r}")
     return values

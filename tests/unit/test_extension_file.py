@@ -1,0 +1,137 @@
+"""A file of the user registers names for train, simulate and dbench. Dry runs and reports do not execute it."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from hvd_gossip.cli.main import main
+from hvd_gossip.dbench import execute, runs
+from hvd_gossip.dbench.experiment import to_arguments
+from hvd_gossip.train import extension
+
+EXTENSION = """
+from pathlib import Path
+
+from hvd_gossip.algorithms import ALGORITHMS, Algorithm
+from hvd_gossip.graphs import GRAPHS
+
+
+class Mine(Algorithm):
+    name = "mine"
+
+    def step(self, x, local, mixer, state):
+        local.update()
+        mixer.mix(x)
+        return state
+
+
+ALGORITHMS["mine"] = Mine
+GRAPHS["circle"] = lambda n: [(i, (i + 1) % n) for i in range(n)]
+Path("executed").touch()
+"""
+SMALL = {"epochs": 1, "data.fraction": 0.1}
+OWN = {"algorithm": "mine", "graph": "circle"}
+
+
+def forget():
+    """Leave the names as a new process has them."""
+    extension.TABLES["algorithm"].pop("mine", None)
+    extension.TABLES["graph"].pop("circle", None)
+    sys.modules.pop("own_names", None)
+    Path("executed").unlink(missing_ok=True)
+
+
+@pytest.fixture(autouse=True)
+def beside_an_extension(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    Path("own_names.py").write_text(EXTENSION)
+
+    def run_here(experiment, spec, jobs):
+        main(["simulate", "-n", str(spec.n), *to_arguments(spec.options)])
+        return execute.LaunchedCommand(["true"], execute.log_path(spec))
+
+    monkeypatch.setattr(execute, "start_run", run_here)
+    yield
+    forget()
+
+
+def dbench(*words, **changes):
+    values = {"folder": "runs", "extension": "own_names.py", "scales": [4], "seeds": [1], "options": SMALL}
+    values["implementations"] = {"own": OWN, "ring": {"graph": "ring"}}
+    Path("file.yaml").write_text(yaml.safe_dump(values | changes))
+    main(["dbench", "file.yaml", *words])
+
+
+def simulate(run):
+    main(["simulate", "-n", "4", "--extension", "own_names.py", "--run", run, *to_arguments(SMALL | OWN)])
+
+
+def edit():
+    Path("own_names.py").write_text(EXTENSION + "EDITED = True")
+
+
+@pytest.mark.slow
+def test_an_experiment_trains_with_the_names_and_is_read_without_the_file():
+    dbench()
+    forget()
+    (own, ring), left_out = runs.read_all([Path("runs")])
+    assert (own.label, left_out) == ("mine, circle", [])
+    assert own.records[0]["train_loss"] == pytest.approx(ring.records[0]["train_loss"])
+    assert not Path("executed").exists()
+
+
+@pytest.mark.slow
+def test_a_dry_run_executes_only_the_extension_that_the_experiment_has_begun_with(capsys):
+    dbench(extension=None, implementations={"ring": {"graph": "ring"}})
+    dbench("--dry_run")
+    assert "that would execute own_names.py" in capsys.readouterr().out
+    assert not Path("executed").exists()
+    dbench()
+    forget()
+    dbench("--dry_run", seeds=[1, 2])
+    assert "# 2 runs take roughly" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_an_experiment_stops_after_an_edit_of_the_code(capsys):
+    dbench()
+    Path("own_names.py").write_text(EXTENSION + "# Comments do not count.")
+    dbench(seeds=[1, 2])
+    edit()
+    with pytest.raises(SystemExit):
+        dbench(seeds=[1, 2, 3])
+    assert "own_names.py has changed since runs/own-n4-s1 was trained" in capsys.readouterr().err
+    assert not list(Path("runs").glob("*-s3"))
+
+
+@pytest.mark.slow
+def test_single_runs_warn_of_an_edit():
+    simulate("runs/before")
+    edit()
+    with pytest.warns(UserWarning, match="own_names.py has changed since the run was trained"):
+        simulate("runs/before")
+    simulate("runs/after")
+    (sentence,) = runs.data_differences(runs.read_all([Path("runs")])[0])
+    assert sentence.startswith("the extension own_names.py has changed between the runs")
+
+
+@pytest.mark.parametrize(
+    ("code", "changes", "message"),
+    [
+        ("", {"extension": "missing.py"}, "must be an existing file that ends in .py, but got 'missing.py'"),
+        ("", {"options": {"extension": "own_names.py"}}, "set extension at the top level"),
+        ("", {"implementations": {"a": {"algorithm": "mien"}}}, "did you mean 'mine'"),
+        ("1 / 0", {}, "cannot be imported: ZeroDivisionError"),
+        ("ALGORITHMS['dpsgd'] = Mine", {}, "replaces the built-in algorithm 'dpsgd'"),
+    ],
+)
+def test_a_mistake_is_told_before_anything_runs(capsys, code, changes, message):
+    Path("own_names.py").write_text(EXTENSION + code)
+    with pytest.raises(SystemExit, match="2"):
+        dbench(**changes)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not Path("runs").exists()

@@ -232,7 +232,7 @@ def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_
     shown = cli(0, "report", tmp_path / "runs").check().out
     # One seed decides nothing.
     assert shown.count(": inconclusive. ") == 4
-    assert "on average over 4 graphs" in shown
+    assert "on average over 5 graphs" in shown
 
 
 def test_an_extension_works_on_ranks_and_in_the_simulations_of_an_experiment(cli, tmp_path):

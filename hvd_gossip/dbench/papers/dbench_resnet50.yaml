@@ -24,4 +24,5 @@ options:
   model: resnet50
   data: {folder: data/imagenet}
   lr: {scaling: sqrt}
+  keep_checkpoints: 0    # a finished run keeps only its averaged model, since all replicas would take terabytes
 launch: "hvd-gossip launch -n {n} --ranks_per_node 6 train {options}"

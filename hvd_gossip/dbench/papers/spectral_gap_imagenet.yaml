@@ -23,4 +23,5 @@ options:
   task: imagenet
   model: resnet50
   data: {folder: data/imagenet}
+  keep_checkpoints: 0    # a finished run keeps only its averaged model, since all replicas would take terabytes
 launch: "hvd-gossip launch -n {n} --ranks_per_node 4 train {options}"    # our choice

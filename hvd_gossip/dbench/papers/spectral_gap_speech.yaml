@@ -33,4 +33,5 @@ options:
     decay: step                       # by the square root of 2 in each later epoch
     factor: 0.7071
     milestones: [0.625, 0.6875, 0.75, 0.8125, 0.875, 0.9375]
+  keep_checkpoints: 0    # a finished run keeps only its averaged model, since all replicas would take terabytes
 launch: "hvd-gossip launch -n {n} --ranks_per_node 4 train {options}"    # our choice

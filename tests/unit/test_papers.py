@@ -1,12 +1,15 @@
 """The papers' experiment files can be run."""
 
+import dataclasses
 import json
+import runpy
 from pathlib import Path
 from statistics import mean
 
 import pytest
 
 from hvd_gossip.cli.main import main
+from hvd_gossip.dbench import experiment_file, runs, tuning
 
 pytestmark = pytest.mark.slow
 
@@ -38,11 +41,25 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
 
 
 @pytest.mark.parametrize("path", sorted(PAPERS.glob("study/*.yaml")), ids=lambda path: path.stem)
-def test_the_study_has_the_runs_whose_records_it_ships(path, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    names = {Path(words[words.index("--run") + 1]).name for words in dry_run(path, capsys)}
-    recorded = {records.parent.name for records in PAPERS.glob(f"study/results/{path.stem}/*/metrics.jsonl")}
-    assert names and recorded <= names
+def test_every_run_that_the_study_lists_has_a_record(path, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    folder = PAPERS / "study/results" / path.stem
+    experiment = dataclasses.replace(experiment_file.read(path), folder=str(folder))
+    experiment_file.check_folder(experiment, folder)
+    listed = [spec.folder for spec in tuning.current_specs(experiment)]
+    assert [run.name for run in listed if not runs.is_finished(run)] == []
+    assert set(listed) == {records.parent for records in folder.glob("*/metrics.jsonl")}
+
+
+def test_the_study_of_batches_is_tuned_and_its_table_is_in_the_manual():
+    publish = runpy.run_path(str(PAPERS / "study/publish.py"))
+    reports = publish["load"]()
+    assert {f"batch_{size}" for size in reports} == {path.stem for path in PAPERS.glob("study/batch_*.yaml")}
+    # A best learning rate at the end of its grid would be listed here, as would a missing dispersion.
+    assert [data.missing for data in reports.values()] == [[]] * len(reports)
+    lines = [" ".join(line.split()) for line in (ROOT / "docs/studies/papers.rst").read_text().splitlines()]
+    for row in publish["table"](reports):
+        assert " ".join(filter(None, row)) in lines
 
 
 @pytest.mark.parametrize(
@@ -55,10 +72,10 @@ def test_the_manual_shows_every_recorded_run_of_the_study(study, metric, form):
         records = [json.loads(line) for line in path.read_text().splitlines()]
         methods.setdefault(path.parent.name.rpartition("-s")[0], []).append(records)
     assert methods
-    for method, runs in methods.items():
+    for method, seeds in methods.items():
         name = method.rpartition("-n")[0].replace("_", " ")
-        results = ", ".join(format(run[-1][metric], form).rstrip("%") for run in runs)
-        test_loss = mean(run[-1]["loss"] for run in runs)
-        train_loss = mean(run[-1]["train_loss"] for run in runs)
-        megabytes = mean(record["bytes_per_step"] for run in runs for record in run) / 1e6
+        results = ", ".join(format(run[-1][metric], form).rstrip("%") for run in seeds)
+        test_loss = mean(run[-1]["loss"] for run in seeds)
+        train_loss = mean(run[-1]["train_loss"] for run in seeds)
+        megabytes = mean(record["bytes_per_step"] for run in seeds for record in run) / 1e6
         assert f"{name} {results} {test_loss:.3f} {train_loss:.3f} {megabytes:.2f}" in rows

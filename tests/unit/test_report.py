@@ -217,6 +217,17 @@ def test_the_command_leaves_out_folders_that_hold_no_run(tmp_path: Path, capsys)
     assert "dpsgd, ring" in shown.out and check_page(tmp_path / "out")
 
 
+@pytest.mark.usefixtures("blank_plots")
+def test_a_users_own_algorithm_and_graph_are_compared_without_their_code(tmp_path: Path) -> None:
+    methods = {"allreduce": {"algorithm": "allreduce"}, "own": {"algorithm": "mine:rate=2"}, "graph": {"graph": "mine"}}
+    for place, (name, method) in enumerate(methods.items()):
+        for seed in (1, 2):
+            write_run(tmp_path / "runs" / f"{name}{seed}", (0.9 - 0.1 * place + seed / 1000,), seed=seed, **method)
+    cli.main(["report", str(tmp_path / "runs"), "--out", str(tmp_path / "out"), "--clock.ranks_per_node", "2"])
+    found = {row["implementation"]: float(row["difference"]) for row in rows(tmp_path / "out" / "significance.csv")}
+    assert found == pytest.approx({"mine:rate=2, ring": -10, "dpsgd, mine": -20})
+
+
 def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:
     """Sums over epochs, and the staleness of a mean gradient."""
     pace = {

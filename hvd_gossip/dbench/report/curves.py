@@ -65,6 +65,9 @@ def plot_costs(data: ReportData) -> Panel:
                 rows += draw_costs(axis, group, name, title, value)
             if name == MEGABYTES and axis.lines:
                 axis.set_xscale("log")
+            else:
+                # Six digits would run into the next label.
+                axis.ticklabel_format(axis="x", scilimits=(-3, 4))
             label_axis(axis, f"{title}, n = {n:,}" if axis is line[0] else "", name)
     legend(figure)
     caption = (

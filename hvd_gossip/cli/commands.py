@@ -194,8 +194,10 @@ def report(arguments: Any) -> None:
     with status("reading the runs"):
         from hvd_gossip.dbench import compare, modelled_time, runs
         from hvd_gossip.dbench.report import groups, page, terminal
+        from hvd_gossip.train import extension
         from hvd_gossip.utils.tables import print_table
 
+        extension.load(arguments.extension)
         found, missing = runs.read_all([Path(folder) for folder in arguments.runs])
         clock = {name: value for name, value in vars(arguments.clock).items() if value is not None}
         found, notes = modelled_time.on_machine(found, clock)

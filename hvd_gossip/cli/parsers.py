@@ -314,6 +314,12 @@ def report_parser() -> Parser:
         help="name of the implementation that the others are compared with (default: the first allreduce, or else the "
         "first implementation)",
     )
+    parser.add_option(
+        "--extension",
+        type=str,
+        default=None,
+        help="execute this FILE.py with your own algorithms and graphs, to model their times and spectral gaps",
+    )
     add_target_option(parser)
     parser.add_option(
         "--margin",

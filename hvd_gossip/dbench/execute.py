@@ -167,10 +167,13 @@ def dry_run(experiment: Experiment) -> None:
         experiment: as `experiment_file.read` returns it.
 
     Raises:
-        ValueError: the folder holds another experiment.
+        ValueError: the folder holds another experiment, or its code has been edited since its first runs.
     """
     experiment_file.check_folder(experiment, Path(experiment.folder).expanduser())
     unfinished = [spec for spec in tuning.current_specs(experiment) if not is_finished(spec.folder)]
+    if unfinished and any(Path(experiment.folder).expanduser().glob(f"*/{run_folder.ABOUT}")):
+        check_task_file(unfinished[0])
+        check_extension(experiment)
     for spec in unfinished:
         print(shlex.join(command(experiment, spec)))
     if not unfinished:

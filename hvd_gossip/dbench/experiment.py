@@ -253,8 +253,9 @@ def run_spec(
     options = {option: value for option, value in given.items() if value is not None}
     if reserved := sorted(set(RESERVED_OPTIONS) & set(options)):
         instead = " and ".join(ENTRIES[option] for option in reserved if option in ENTRIES)
+        owner = f" of {name}" if set(reserved) & set(flatten(own, TRAIN_OPTIONS)) else ""
         raise ValueError(
-            f"the experiment sets {', '.join(reserved)} itself. Remove it from the options of {name}"
+            f"the experiment sets {', '.join(reserved)} itself. Remove it from the options{owner}"
             + (f" and set {instead} at the top level of the file" if instead else "")
             + (" or in the implementation" if instead in GRID else "")
         )

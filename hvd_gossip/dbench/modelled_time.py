@@ -74,8 +74,9 @@ def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
             raise ValueError("the size of its model is not recorded")
         costs = step_costs(config, parameters, int(run.steps[0]), run.records)
     except ValueError as error:
-        reason = UNKNOWN_NAME.sub(r"\1 is not registered", str(error))
-        note = f"{name}: no modeled time, because {reason}. Simulate it with the --clock options."
+        reason, is_unknown = UNKNOWN_NAME.subn(r"\1 is not registered", str(error))
+        advice = "Give its file to report with --extension" if is_unknown else "Simulate it with the --clock options"
+        note = f"{name}: no modeled time, because {reason}. {advice}."
         return [None] * len(run.records), [note]
     elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
     return elapsed, [f"{name}: {doubt}" for doubt in doubts(run, config)]

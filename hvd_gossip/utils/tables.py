@@ -144,8 +144,8 @@ def html_table(rows: Rows) -> str:
     return "\n".join(["<table>", head, "<tbody>", *(row("td", line) for line in body), "</tbody>", "</table>"])
 
 
-def latex_table(rows: Rows) -> str:
-    """Return rows as a `tabular` environment for LaTeX's package booktabs, with all text escaped."""
+def latex_table(rows: Rows, caption: str) -> str:
+    """Return rows as a `tabular` environment for LaTeX's package booktabs, and a caption in a comment below."""
     headings, *body = lines(rows)
     alignment = "".join("r" if has_numbers([line[place] for line in body]) else "l" for place in range(len(headings)))
 
@@ -155,7 +155,7 @@ def latex_table(rows: Rows) -> str:
 
     head, *rest = (" & ".join(map(cell, line)) + r" \\" for line in (headings, *body))
     parts = [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule", head, r"\midrule", *rest, r"\bottomrule"]
-    return "\n".join([*parts, r"\end{tabular}", ""])
+    return "\n".join([*parts, r"\end{tabular}", f"% {cell(caption).strip()}", ""])
 
 
 def has_numbers(cells: list[Any]) -> bool:

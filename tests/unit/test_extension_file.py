@@ -101,9 +101,10 @@ def test_an_experiment_stops_after_an_edit_of_the_code(capsys):
     Path("own_names.py").write_text(EXTENSION + "# Comments do not count.")
     dbench(seeds=[1, 2])
     edit()
-    with pytest.raises(SystemExit):
-        dbench(seeds=[1, 2, 3])
-    assert "own_names.py has changed since runs/own-n4-s1 was trained" in capsys.readouterr().err
+    for words in (["--dry_run"], []):
+        with pytest.raises(SystemExit):
+            dbench(*words, seeds=[1, 2, 3])
+        assert "own_names.py has changed since runs/own-n4-s1 was trained" in capsys.readouterr().err
     assert not list(Path("runs").glob("*-s3"))
 
 

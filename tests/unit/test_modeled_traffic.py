@@ -110,7 +110,9 @@ def test_a_method_that_is_not_registered_has_no_time_on_another_machine(own: dic
     [*unknown, known], [note] = modelled_time.on_machine([*found, finished_run()], CLOCK)
     assert all(np.isnan(run.elapsed).all() for run in unknown)
     assert known.elapsed[-1] == pytest.approx(50)
-    assert note.endswith(f"because {next(iter(own))} 'mine' is not registered. Simulate it with the --clock options.")
+    assert note.endswith(
+        f"because {next(iter(own))} 'mine' is not registered. Give its file to report with --extension."
+    )
 
 
 def test_allreduce_is_timed_whatever_graph_it_was_given() -> None:

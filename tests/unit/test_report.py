@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from run_folders import NAMES, change_records, write_experiment, write_run
 
+from hvd_gossip import graphs
 from hvd_gossip.cli import main as cli
 from hvd_gossip.dbench import compare
 from hvd_gossip.dbench.report import connections, groups, page, summary
@@ -226,6 +227,27 @@ def test_a_users_own_algorithm_and_graph_are_compared_without_their_code(tmp_pat
     cli.main(["report", str(tmp_path / "runs"), "--out", str(tmp_path / "out"), "--clock.ranks_per_node", "2"])
     found = {row["implementation"]: float(row["difference"]) for row in rows(tmp_path / "out" / "significance.csv")}
     assert found == pytest.approx({"mine:rate=2, ring": -10, "dpsgd, mine": -20})
+    assert "unless you pass its file with --extension: dpsgd, mine" in (tmp_path / "out" / page.PAGE).read_text()
+
+
+@pytest.mark.usefixtures("blank_plots")
+def test_an_extension_gives_a_users_graph_its_gap_and_its_time(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setitem(graphs.GRAPHS, "mine", None)
+    extension = tmp_path / "own_graph_of_report.py"
+    extension.write_text("from hvd_gossip import graphs\ngraphs.GRAPHS['mine'] = lambda n: graphs.ring(n)\n")
+    runs = [str(write_run(tmp_path / graph, graph=graph)) for graph in ("mine", "ring")]
+    cli.main(["report", *runs, "--out", str(tmp_path), "--clock.ranks_per_node=2", "--extension", str(extension)])
+    gaps = [float(row["x"]) for row in rows(tmp_path / "connections.csv") if row["quantity"] == "spectral gap"]
+    assert gaps == pytest.approx([2 / 3] * 2)
+    own, ring = (float(row["seconds"]) for row in rows(tmp_path / "runs.csv"))
+    assert own == ring
+
+
+@pytest.mark.parametrize(("version", "count"), [("0.5.0.post1", 1), ("0.6.0", 0)])
+def test_bytes_from_before_slices_are_marked(tmp_path: Path, version: str, count: int) -> None:
+    about = write_run(tmp_path / "run", graph="ada") / "about.json"
+    about.write_text(json.dumps(json.loads(about.read_text()) | {"versions": {"hvd_gossip": version}}))
+    assert sum("one model for each neighbor" in note for note in groups.load([tmp_path]).missing) == count
 
 
 def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:

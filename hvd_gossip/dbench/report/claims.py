@@ -18,7 +18,7 @@ from hvd_gossip.dbench.compare import bytes_per_step
 from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
 from hvd_gossip.dbench.report.groups import Group, ReportData, final_noise, method_of
 from hvd_gossip.dbench.report.panel import Panel, draw_band
-from hvd_gossip.dbench.report.phrases import amount, effect_text, quoted
+from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, quoted
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.seed_noise import Estimate, slope_weights
 from hvd_gossip.train.adaptive_graph import ADA
@@ -98,11 +98,17 @@ def is_allreduce(group: Group) -> bool:
 def algorithm_name(group: Group) -> str | None:
     """Return the name of a group's algorithm, or None for a user's own and for the momentum correction."""
     method = method_of(group.runs[0])
-    return None if method is None or method.capabilities.corrects_momentum else method.name
+    if method is None or method.capabilities.corrects_momentum:
+        return None
+    # A user's subclass inherits the name of its base class.
+    return method.name if type(method).__module__.startswith("hvd_gossip.") else None
 
 
-def graph_name(group: Group) -> str:
-    return str(group.runs[0].config["graph"]).partition(":")[0].strip()
+def circumstances(data: ReportData, groups: list[Group]) -> str:
+    """Return the sentences that limit a verdict on these groups."""
+    text = conditions.describe(data, groups)
+    single = [group for group in groups if len(group.runs) == 1]
+    return f"{text} There is only one seed of {names_of(single)}." if single else text
 
 
 def verdict_of(claimed: Estimate) -> str:
@@ -141,7 +147,7 @@ def scale_claim(data: ReportData, scales: list[list[Group]]) -> list[Claim]:
     rests = [(pair[0], [other for other in graphs if other is not pair]) for pair in graphs]
     doubt = rests_on_one(run, effect, [(group, change(rest)) for group, rest in rests if rest])
     verdict = INCONCLUSIVE if doubt else verdict_of(effect.times(-first.sign))
-    evidence += f". {doubt}{conditions.describe(data, [group for pair in pairs for group in pair])}"
+    evidence += f". {doubt}{circumstances(data, [group for pair in pairs for group in pair])}"
     names = {group.implementation for group, _ in pairs}
     shown = [group for groups in scales for group in groups if group.implementation in names]
     draw = partial(scaling.draw_metric, groups=shown)
@@ -208,14 +214,14 @@ def trend_claim(data: ReportData, groups: list[Group], quantity: str) -> list[Cl
     evidence = (
         f"With {counted(groups[0].n)}, the {run.metric} changes by {effect_text(run, effect)} for each doubling of the "
         f"{quantity}. Of {len(pairs)} pairs of implementations, {orders.count(REPRODUCED)} are clearly in the claimed "
-        f"order and {orders.count(NOT_REPRODUCED)} in the opposite one. {doubt}{conditions.describe(data, groups)}"
+        f"order and {orders.count(NOT_REPRODUCED)} in the opposite one. {doubt}{circumstances(data, groups)}"
     )
     return [Claim(paper, statement, verdict, evidence, effect, partial(draw_trend, groups=groups, quantity=quantity))]
 
 
 def ada_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
     """Compare each of Ada's schedules with allreduce."""
-    adas = [group for group in groups if algorithm_name(group) == "dpsgd" and graph_name(group) == ADA]
+    adas = [group for group in groups if algorithm_name(group) == "dpsgd" and group.graph_name == ADA]
     baseline = first_allreduce(groups)
     if baseline is None:
         return []
@@ -275,25 +281,25 @@ def match_claim(data: ReportData, group: Group, baseline: Group, paper: str, sta
         verdict = NOT_REPRODUCED
     elif not math.isnan(gain.half_width):
         evidence += f", so it may lose up to {amount(run, -gain.interval.low)}"
-    evidence += f". {detail} {conditions.describe(data, [baseline, group])}"
+    evidence += f". {detail} {circumstances(data, [baseline, group])}"
     return Claim(paper, statement, verdict, evidence, comparison.difference, draw, group.implementation)
 
 
 def random_ring_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
     """Compare each random ring with a fixed one that has the same algorithm."""
     rings = [group for group in groups if group.has_results and algorithm_name(group) in ("dpsgd", "adpsgd")]
-    fixed = {group.runs[0].config["algorithm"]: group for group in reversed(rings) if graph_name(group) == "ring"}
+    fixed = {group.runs[0].config["algorithm"]: group for group in reversed(rings) if group.graph_name == "ring"}
     run = data.first_run
     claims = []
     for group in rings:
         ring = fixed.get(group.runs[0].config["algorithm"])
-        if ring is None or graph_name(group) != "random_ring":
+        if ring is None or group.graph_name != "random_ring":
             continue
         comparison = final_scores.compare(data, group, ring)
         evidence = (
             f"With {counted(group.n)}, the {run.metric} of {quoted(group.implementation)} differs from that of "
             f"{quoted(ring.implementation)} by {effect_text(run, comparison.difference)}. "
-            f"{conditions.describe(data, [ring, group])}"
+            f"{circumstances(data, [ring, group])}"
         )
         statement = "A random ring beats a fixed one"
         verdict = verdict_of(comparison.gain)

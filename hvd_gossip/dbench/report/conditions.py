@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Sequence
 
 from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, Group, ReportData, learning_rate, peak_learning_rate
@@ -51,7 +52,7 @@ def describe_training(groups: Sequence[Group]) -> str:
         for name, values in {"steps": counts, "batch size": sizes}.items()
         if len(values) > 1
     ]
-    differing += differing_options(runs)
+    differing += differing_options(groups)
     if differing:
         budget = held_equal(groups)
         given = "" if budget in ("epochs", "steps", "nothing") else f"were given equal {budget}, and "
@@ -60,12 +61,18 @@ def describe_training(groups: Sequence[Group]) -> str:
     return f"All take {counts[0]:,} steps{batches}."
 
 
-def differing_options(runs: Sequence[Run]) -> list[str]:
-    """Return the names of other options that differ and affect what is learned."""
-    options = [configuration.flat(run.config) for run in runs]
+def differing_options(groups: Sequence[Group]) -> list[str]:
+    """Return the other options that differ and affect what is learned, each with the groups that deviate."""
+    options = [configuration.flat(group.runs[0].config) for group in groups]
     ignored = (*VARYING_OPTIONS, *METHOD_OPTIONS, *COVERED_OPTIONS)
-    names = [name for name in options[0] if name not in ignored and not name.startswith("clock.")]
-    return [name for name in names if len({str(values.get(name)) for values in options}) > 1]
+    found = []
+    for name in options[0]:
+        values = [str(of_group.get(name)) for of_group in options]
+        usual = statistics.mode(values)
+        deviating = [group for group, value in zip(groups, values, strict=True) if value != usual]
+        if deviating and name not in ignored and not name.startswith("clock."):
+            found.append(f"{name} ({names_of(deviating)})")
+    return found
 
 
 def describe_tuning(data: ReportData, groups: Sequence[Group]) -> str:

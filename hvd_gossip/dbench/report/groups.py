@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,6 +21,7 @@ from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score
 from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.dbench.tuning import best_rate, edge_note
+from hvd_gossip.graphs import GRAPHS
 from hvd_gossip.graphs.fitted_ada import dense_start
 from hvd_gossip.train import config as configuration, recipe
 
@@ -45,6 +47,9 @@ FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base")
 """Options that may differ between its scales, as they do with a recipe that is fitted to these."""
 WORKLOAD = ("model", "data.dirichlet", "data.fraction", "optimizer.name", "failures")
 """Options that must be equal among the runs that answer a claim."""
+LATTICES = ("ada", "ada_feedback", "ring_lattice", "complete")
+BEFORE_SLICES = re.compile(r"0\.[0-5]\.")
+"""Graphs that may travel in slices, and the versions in which they did not."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +87,12 @@ class Group:
     def centralized(self) -> bool:
         """Whether the algorithm is an allreduce."""
         return self.runs[0].centralized
+
+    @property
+    def graph_name(self) -> str | None:
+        """The name of the graph without its options, or None if the algorithm has no graph."""
+        run = self.runs[0]
+        return str(run.config["graph"]).partition(":")[0].strip() if run.has_graph else None
 
     @property
     def workload(self) -> list[Any]:
@@ -240,7 +251,7 @@ def gather(
         raise ValueError(f"--baseline must be one of {', '.join(map(repr, names))}, but got {baseline!r}")
     edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
     notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *filter(None, edges)]
-    notes += describe_samples(results)
+    notes += describe_samples(results) + describe_graphs(groups)
     return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin, baseline)
 
 
@@ -412,6 +423,22 @@ def peak_learning_rate(run: Run) -> float | None:
         return peak if math.isfinite(peak) else None
     base = learning_rate(run)
     return base * recipe.SCALING[scaling](run.config["n"]) if base and scaling in recipe.SCALING else None
+
+
+def describe_graphs(groups: Sequence[Group]) -> list[str]:
+    """Return notes on graphs that a report cannot build, and on those whose bytes an earlier release has counted."""
+    unknown = {group.implementation: None for group in groups if group.graph_name not in (None, "auto", *GRAPHS)}
+    unsliced = {
+        group.implementation: None
+        for group in groups
+        for run in group.runs
+        if group.graph_name in LATTICES and BEFORE_SLICES.match(str(run.info.get("versions", {}).get("hvd_gossip")))
+    }
+    notes = {
+        "the spectral gap of an unregistered graph is unknown, unless you pass its file with --extension": unknown,
+        "an earlier release counted one model for each neighbor, but dense lattices now send at most three": unsliced,
+    }
+    return [f"{text}: {first_few(list(names))}" for text, names in notes.items() if names]
 
 
 def describe_samples(runs: Sequence[Run]) -> list[str]:

@@ -74,26 +74,26 @@ def write(
         "significance": final_scores.numbers(data),
         "runs": summary.run_rows(data),
     }
+    scores = f"The mean test score of the averaged model. {final_scores.explanation(data)}"
     printed = {
-        "results": final_scores.table(data),
-        "summary": summary.table(data),
-        "time_to_target": summary.ranking(data),
+        "results": (final_scores.table(data), scores),
+        "summary": (summary.table(data), "Means over seeds, with standard deviations in parentheses."),
+        "time_to_target": (summary.ranking(data), " ".join(time_to_target.sentences(data))),
     }
-    panels: list[Panel] = []
     images: dict[str, bytes] = {}
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for name, rows in tables.items():
             write_csv(folder / f"{name}.csv", rows)
-        for name, rows in printed.items():
-            (folder / f"{name}.tex").write_text(latex_table(rows), encoding="utf-8")
-        for number, plot in enumerate(PLOTS, start=1):
-            panel = plot(data)
+        for name, (rows, caption) in printed.items():
+            (folder / f"{name}.tex").write_text(latex_table(rows, caption), encoding="utf-8")
+        panels = [plot(data) for plot in PLOTS]
+        for panel in panels:
             write_csv(folder / f"{panel.name}.csv", panel.rows)
-            if panel.figure is None:
-                continue
-            panels.append(panel)
-            progress(f"plot {number}/{len(PLOTS)}: {panel.title}")
+        panels = [panel for panel in panels if panel.figure]
+        for number, panel in enumerate(panels, start=1):
+            assert panel.figure
+            progress(f"plot {number}/{len(panels)}: {panel.title}")
             images[panel.name] = to_image(panel.figure, dpi=110, margin=0.1)
             (folder / f"{panel.name}.png").write_bytes(images[panel.name])
             if format != "png":

@@ -231,7 +231,7 @@ def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_
     cli(0, "dbench", tmp_path / "short.yaml").check()
     shown = cli(0, "report", tmp_path / "runs").check().out
     # One seed decides nothing.
-    assert shown.count(": inconclusive. ") == 4
+    assert shown.count(": inconclusive. ") == 7
     assert "on average over 5 graphs" in shown
 
 

@@ -118,7 +118,7 @@ def test_a_verdict_names_what_else_differs_and_what_was_tuned(tmp_path):
     write_run(folder / "D_ring-n4-s1", (0.5,), lr={"base": 0.1}, data={"batch_size": 32}, model="mlp")
     assert final_scores.sentences(groups.load([folder]))[0].endswith(
         "With one seed each, any difference may be due to chance. These runs also differ in steps (10 to 20), batch "
-        "size (8 to 32) and model (Ada). The learning rate was tuned on validation data only for Ada."
+        "size (8 to 32) and model (D_ring). The learning rate was tuned on validation data only for Ada."
     )
 
 

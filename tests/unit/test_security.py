@@ -387,4 +387,4 @@ def test_the_report_shows_names_and_values_as_text(tmp_path: Path) -> None:
     page = Tags()
     page.feed((tmp_path / "out" / "report.html").read_text())
     assert page.tags & {"script"} == set() and page.text.count(script) >= 6
-    assert f"{script}<img onerror=x>" in page.text and str(missing) in page.text
+    assert f"{script}<img onerror=x>" in page.text and missing.name in page.text

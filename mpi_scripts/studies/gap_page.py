@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import scipy.stats
 from designs import LEARNERS, SPEECH_LEVELS, speech_search, with_slow_learner
 from layout import Cells, Table, accuracies, difference_text, draw_intervals, log_ticks, paired
 from results import Results, Row, number, numbers
@@ -69,7 +70,7 @@ def seconds_table(even: Cells, slow: Cells) -> Table:
     most = SCALES[-1]
 
     def text(seconds: Callable[[Row], float], name: str, n: int) -> str:
-        means = [statistics.geometric_mean(list(map(seconds, cells[name, n]))).estimate for cells in (even, slow)]
+        means = [scipy.stats.gmean(list(map(seconds, cells[name, n]))) for cells in (even, slow)]
         return " / ".join(f"{mean:,.0f}" if math.isfinite(mean) else "–" for mean in means)
 
     return [

@@ -7,8 +7,6 @@ Importing this package starts no MPI, no Horovod and no CUDA: `hvd_gossip.torch`
 from importlib import import_module
 from typing import Any
 
-from hvd_gossip.compat.aliases import keep_old_names
-
 __all__ = ["GRAPHS", "__version__"]
 
 
@@ -20,6 +18,3 @@ def __getattr__(name: str) -> Any:
         graphs = import_module("hvd_gossip.graphs")
         return graphs.GRAPHS if name == "GRAPHS" else graphs
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-keep_old_names(__name__)

@@ -6,7 +6,6 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer
 from hvd_gossip.algorithms.registry import ALGORITHMS, algorithm
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.mixing.base import Buffers, Mixer
 
 __all__ = [
@@ -20,5 +19,3 @@ __all__ = [
     "Solo",
     "algorithm",
 ]
-
-keep_old_names(__name__)

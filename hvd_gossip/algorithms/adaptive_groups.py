@@ -21,9 +21,6 @@ that becomes sparser during training; the feedback is our own.
 
 from __future__ import annotations
 
-import dataclasses
-import functools
-from collections.abc import Callable
 from typing import Any
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
@@ -35,7 +32,7 @@ from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.compression.few_bits import MAX_BITS
 from hvd_gossip.graphs.registry import AUTO, is_auto
-from hvd_gossip.mixing.base import Buffers, DelegatingMixer, IdentityMixer, Mixer
+from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
@@ -120,11 +117,6 @@ class AdaptiveGroups(DPSGD):
         end_step(x, local, mixer, feedback)
         return state
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        if cls.step is not AdaptiveGroups.step:
-            cls.step = embed_step(cls.step)  # type: ignore[method-assign]
-
 
 def begin_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedback) -> Plan:
     """Take what the last step has delayed, prepare this step's average, and return the plan."""
@@ -167,43 +159,6 @@ def momentum_share(groups: Groups, period: int, replicas: int) -> float:
         return 0.0
     share = 1.0 if groups.size >= replicas else 0.85 - 1.1 / groups.size
     return share / period
-
-
-class PlannedMixer(DelegatingMixer):
-    """A mixer whose `mix` is the blocking few-bit average of a plan."""
-
-    def __init__(self, mixer: Mixer, feedback: Feedback, plan: Plan) -> None:
-        super().__init__(mixer)
-        self._averages = feedback.averages
-        self._plan = plan
-
-    def mix(self, buffers: Buffers) -> None:
-        self._averages.start(buffers, self._plan, self._mixer)
-
-
-def embed_step(override: Callable[..., State]) -> Callable[..., State]:
-    """Return the step of a subclass, whose own `step` replaces only the update and a blocking average.
-
-    Up to release 0.2, the method `step` did no more than that, and the runner added the rest.
-    """
-
-    @functools.wraps(override)
-    def step(algorithm: Algorithm, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        feedback = local.feedback
-        if feedback is None or feedback.controller is None:
-            return override(algorithm, x, local, mixer, state)
-        plan = begin_step(x, local, mixer, feedback)
-        inner_mixer: Mixer = IdentityMixer(mixer.size, mixer.traffic)
-        if plan.averages_now:
-            inner_mixer = PlannedMixer(mixer, feedback, plan) if plan.bits else mixer
-        # Without the feedback loop, `super().step` is D-PSGD's.
-        state = override(algorithm, x, dataclasses.replace(local, feedback=None), inner_mixer, state)
-        if plan.is_delayed:
-            feedback.averages.start(x, plan, mixer)
-        end_step(x, local, mixer, feedback)
-        return state
-
-    return step
 
 
 def build_controllers(

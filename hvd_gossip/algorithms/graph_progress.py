@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hvd_gossip.compat.spellings import current_spec, quiet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.families.ada import AdaFeedback, AdaSchedule
 from hvd_gossip.graphs.fitted_ada import ADA, Length, dense_start
@@ -160,7 +159,7 @@ def find_adaptive(graph: str | Topology | Schedule, used: Schedule) -> Adaptive:
     for candidate in (used, graph):
         if isinstance(candidate, Adaptive):
             return candidate
-    name, options = spec_string.parse(current_spec("graph", str(graph), quiet))
+    name, options = spec_string.parse(str(graph))
     options.pop("weights", None)
     schedule = build(spec_string.label(name, **options), used.n)
     assert isinstance(schedule, Adaptive)

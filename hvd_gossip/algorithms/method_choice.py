@@ -18,8 +18,8 @@ from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
-from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.dtypes import INT4
 
 __all__ = [

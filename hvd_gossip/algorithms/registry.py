@@ -29,8 +29,6 @@ from hvd_gossip.algorithms.push_diging import PushDIGing
 from hvd_gossip.algorithms.push_sum import PushSum
 from hvd_gossip.algorithms.quasi_global import QuasiGlobal
 from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.compat.aliases import TableWithOldKeys
-from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 
@@ -90,7 +88,6 @@ ALGORITHMS: dict[str, Callable[..., Algorithm]] = {
     "quasi_global": QuasiGlobal,
     "solo": Solo,
 }
-ALGORITHMS = TableWithOldKeys(ALGORITHMS)
 
 
 def algorithm(name: str | Algorithm) -> Algorithm:
@@ -116,7 +113,7 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         )
     if isinstance(name, Algorithm):
         return name
-    spec = current_spec("algorithm", choose_method(name).algorithm)
+    spec = choose_method(name).algorithm
     key, options = spec_string.parse(spec)
     if is_unnamed(key):
         raise ValueError(f"algorithm {spec!r}: only {GOSSIP} takes options, as in '{GOSSIP}:tolerance=0.03'.")

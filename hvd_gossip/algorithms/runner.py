@@ -16,10 +16,10 @@ from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
-from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import is_auto
+from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 

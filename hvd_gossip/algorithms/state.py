@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, State
-from hvd_gossip.compat.states import upgrade_fields
+from hvd_gossip.migrations.states import upgrade_fields
 from hvd_gossip.mixing.base import Buffers
 
 __all__ = ["AlgorithmState", "is_finite", "pack_state", "unpack_state"]

@@ -18,7 +18,6 @@ from hvd_gossip.bench.output import race_table, table, write_files
 from hvd_gossip.bench.race import Race
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.compat.spellings import current_method_name
 from hvd_gossip.graphs import schedule
 from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.utils import plotting, spec_string
@@ -89,7 +88,7 @@ def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Metho
         ValueError: on every rank, for a part of no name or an invalid spec string.
     """
     specs = list(filter(method_specs.is_spec, config.methods))
-    parts = [current_method_name(text) for text in config.methods or [""] if text not in specs]
+    parts = [text for text in config.methods or [""] if text not in specs]
     known = methods.rivals(world, config.periods, config.low_ranks) if parts else {}
     known[methods.DEFAULT] = methods.default
     known |= methods.settings_of_gossip(config.graphs, config.periods)

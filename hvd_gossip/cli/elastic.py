@@ -20,7 +20,6 @@ from hvd_gossip.cli.hosts import Host, format_hosts, read_hosts
 from hvd_gossip.cli.launch import Ranks
 from hvd_gossip.cli.mpirun import mpi_family, mpirun_kind, mpirun_version
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
-from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership import link, preloader
 from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.membership.decisions import Limits
@@ -102,8 +101,8 @@ def read_limits(arguments: Any, program: Sequence[str]) -> Limits:
     cooldown = arguments.blacklist_cooldown_range
     if cooldown and cooldown[0] > cooldown[1]:
         raise ValueError("--blacklist-cooldown-range needs the smaller number first, as in 60 300.")
-    timeout = arguments.elastic_timeout or seconds_in("HOROVOD_ELASTIC_TIMEOUT", os.environ.get, "600")
-    stall = seconds_in(STALL_VARIABLE, read_variable, restarts.STALL_SHUTDOWN_SECONDS)
+    timeout = arguments.elastic_timeout or seconds_in("HOROVOD_ELASTIC_TIMEOUT", "600")
+    stall = seconds_in(STALL_VARIABLE, restarts.STALL_SHUTDOWN_SECONDS)
     return Limits(
         first=first,
         least=least,
@@ -116,8 +115,8 @@ def read_limits(arguments: Any, program: Sequence[str]) -> Limits:
     )
 
 
-def seconds_in(variable: str, read: Any, default: str) -> float:
-    text = read(variable, default)
+def seconds_in(variable: str, default: str) -> float:
+    text = os.environ.get(variable, default)
     try:
         return float(text)
     except ValueError:

@@ -22,8 +22,6 @@ from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS, is_first_
 from hvd_gossip.cli.parsers import config_first, make_parser, read_group_files
 from hvd_gossip.cli.usage_errors import check_arguments, check_command, repeated_options
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
-from hvd_gossip.compat.spellings import current_arguments
-from hvd_gossip.compat.warning import KEEPS_WORKING
 from hvd_gossip.utils.options import load_argument, plain
 from hvd_gossip.utils.spec_string import split_names
 
@@ -100,8 +98,6 @@ def prepare_output() -> None:
     warnings.formatwarning = format_warning
     # vmap asks the user to file an issue for each operator that it computes replica by replica.
     warnings.filterwarnings("ignore", message="There is a performance drop because we have not yet implemented")
-    if not is_first_rank():
-        warnings.filterwarnings("ignore", message=f".*{KEEPS_WORKING}")
     if isinstance(sys.stdout, io.TextIOWrapper):
         # In UTF-8 only bytes of file names are missing, which must stay as they are for a shell.
         is_utf8 = codecs.lookup(sys.stdout.encoding).name == "utf-8"
@@ -110,7 +106,7 @@ def prepare_output() -> None:
 
 def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
     """Return the subcommand and its arguments; rank 0 alone prints help."""
-    argv = current_arguments(sys.argv[1:] if argv is None else argv)
+    argv = list(sys.argv[1:] if argv is None else argv)
     try:
         check_command(argv)
         parser, words = make_parser(argv[0]), config_first(read_group_files(argv))
@@ -139,7 +135,7 @@ def settle_repetitions(options: Any, repeated: dict[str, list[str]]) -> None:
 
 def format_warning(message: Warning | str, category: type[Warning], filename: str, *rest: Any, **more: Any) -> str:
     """Format a warning of this package as one line without source code; others as Python does."""
-    is_own = Path(filename).is_relative_to(Path(hvd_gossip.__file__).parent) or KEEPS_WORKING in str(message)
+    is_own = Path(filename).is_relative_to(Path(hvd_gossip.__file__).parent)
     return f"hvd-gossip: {message}\n" if is_own else FORMAT_WARNING(message, category, filename, *rest, **more)
 
 

@@ -19,8 +19,9 @@ from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, PositiveFloat,
 import hvd_gossip
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
-from hvd_gossip.compat.spellings import current_option
 from hvd_gossip.dbench import papers
+from hvd_gossip.migrations.runs import current_options
+from hvd_gossip.migrations.spellings import current_option
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.utils.options import Option, Parser, option_types, parse_values
 from hvd_gossip.utils.plotting import FORMATS
@@ -436,7 +437,11 @@ class ConfigFile(ActionConfigFile):
         source = "--config" if is_text else Path(values)
         content = parse_mapping(values, source) if is_text else read_mapping(Path(values))
         try:
-            options = parse_values(self.kind, content, partial(current_option, self.command))
+            if self.command in ("train", "simulate"):
+                # The file may be the config.yaml of a stored run.
+                options = current_options(parse_values(self.kind, content, partial(current_option, "run")))
+            else:
+                options = parse_values(self.kind, content)
         except ValueError as error:
             raise ValueError(f"{source}: {error}") from error
         for name, value in options.items():

@@ -16,7 +16,6 @@ from types import FrameType
 from hvd_gossip.cli.hosts import read_hosts
 from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
-from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership.hosts import usable_hosts
 from hvd_gossip.membership.messages import FINAL_STATUSES, STOPPED_STATUS
 
@@ -91,8 +90,7 @@ def run_with_restarts(
     if hosts and not count:
         raise ValueError("--max_restarts needs the number of ranks. Set it with -n.")
     # A job that waits for a rank on a host that hangs would never start again.
-    variable = "HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS"
-    os.environ[variable] = read_variable(variable, STALL_SHUTDOWN_SECONDS)
+    os.environ.setdefault("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", STALL_SHUTDOWN_SECONDS)
     supervisor = Supervisor()
     for number in range(1, limit + 2):
         status = supervisor.run(command(program, ranks))

@@ -19,7 +19,6 @@ Communication (2019), arXiv:1902.00340 (CHOCO-SGD).
 
 from __future__ import annotations
 
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.compression.base import Compressor
 from hvd_gossip.compression.error_feedback import ErrorFeedback
 from hvd_gossip.compression.low_rank import LowRank
@@ -28,5 +27,3 @@ from hvd_gossip.compression.registry import COMPRESSORS, compressor
 from hvd_gossip.compression.sparse import RandomK, TopK
 
 __all__ = ["COMPRESSORS", "Compressor", "ErrorFeedback", "LowRank", "RandomK", "Rounding", "Sign", "TopK", "compressor"]
-
-keep_old_names(__name__)

@@ -21,8 +21,8 @@ from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
 from hvd_gossip.algorithms.method_choice import choose_method, gossip_options
-from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
+from hvd_gossip.migrations.runs import experiment_layout
 from hvd_gossip.mixing.dtypes import compression_dtype
 from hvd_gossip.train.adaptive_graph import ADA, SPARSE, UNFITTED, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig

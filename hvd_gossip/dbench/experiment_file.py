@@ -14,14 +14,13 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from hvd_gossip.compat.runs import ADDED_OPTIONS, OLD_TUNING, current_options, experiment_layout
-from hvd_gossip.compat.spellings import Tell, current_option, quiet
-from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.dbench import papers
 from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.dbench.resources import without_resources
 from hvd_gossip.graphs.registry import AUTO
+from hvd_gossip.migrations.runs import ADDED_OPTIONS, OLD_TUNING, current_options, experiment_layout
+from hvd_gossip.migrations.spellings import current_option
 from hvd_gossip.train import extension, setup
 from hvd_gossip.train.config import RECIPE_RULES, check_simulated, check_values
 from hvd_gossip.train.options import TrainConfig
@@ -44,7 +43,7 @@ def read(path: Path, is_dry_run: bool = False) -> Experiment:
     Raises:
         ValueError: the file cannot be read, or the experiment cannot be run.
     """
-    experiment = load(path, warn_renamed)
+    experiment = load(path)
     folder = Path(experiment.folder).expanduser()
     if path.resolve() == copy_path(folder).resolve() and not has_runs(folder):
         raise ValueError(f"The experiment would overwrite {path} with its own copy. Rename it or change `folder`.")
@@ -115,7 +114,7 @@ def has_runs(folder: Path) -> bool:
     return any(folder.glob("*/config.yaml"))
 
 
-def load(path: Path, tell: Tell) -> Experiment:
+def load(path: Path) -> Experiment:
     """Return the experiment in a file, with dotted names of options in today's spelling.
 
     Raises:
@@ -124,15 +123,15 @@ def load(path: Path, tell: Tell) -> Experiment:
     values = read_mapping(path)
     common, named = values.pop("options", None), values.pop("implementations", None)
     try:
-        given = parse_values(Experiment, values, partial(current_option, "dbench", tell=tell))
+        given = parse_values(Experiment, values, partial(current_option, "experiment"))
         given = {name: value for name, value in {**given, "implementations": named}.items() if value is not None}
         if missing := [name for name in ("folder", "implementations", "scales") if name not in given]:
             raise ValueError(f"{', '.join(missing)} is missing")
         given["implementations"] = {
-            str(name): implementation(f"implementations.{name}", options, tell)
+            str(name): implementation(f"implementations.{name}", options)
             for name, options in as_mapping("implementations", named).items()
         }
-        return Experiment(**given, options=train_options("options", common, tell))
+        return Experiment(**given, options=train_options("options", common))
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from error
 
@@ -144,17 +143,17 @@ def as_mapping(entry: str, values: Any) -> dict[Any, Any]:
     return values or {}
 
 
-def implementation(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
+def implementation(entry: str, values: Any) -> dict[str, Any]:
     """Return the options of an implementation, and its own scales, seeds and learning rates."""
     values = as_mapping(entry, values)
-    options = train_options(entry, {key: value for key, value in values.items() if key not in GRID}, tell)
+    options = train_options(entry, {key: value for key, value in values.items() if key not in GRID})
     try:
         return options | parse_values(Experiment, {key: value for key, value in values.items() if key in GRID})
     except ValueError as error:
         raise ValueError(f"{entry}: {error}") from error
 
 
-def train_options(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
+def train_options(entry: str, values: Any) -> dict[str, Any]:
     """Return dotted names and values of the options of hvd-gossip train in an entry of an experiment.
 
     Raises:
@@ -162,10 +161,10 @@ def train_options(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
     """
     values = as_mapping(entry, values)
     try:
-        options = parse_values(TrainConfig, values, partial(current_option, "train", tell=tell))
+        options = parse_values(TrainConfig, values, partial(current_option, "run"))
     except ValueError as error:
         raise ValueError(f"{entry}: {error}") from error
-    return current_options(options, tell)
+    return current_options(options)
 
 
 def check(experiment: Experiment, checks_methods: bool = True) -> None:
@@ -278,7 +277,7 @@ def read_copy(folder: Path) -> Experiment | None:
     """
     if not (path := copy_path(folder)).exists():
         return None
-    saved = load(path, quiet)
+    saved = load(path)
     rules = {name: ADDED_OPTIONS[name] for name in RECIPE_RULES}
     return dataclasses.replace(saved, options=rules | saved.options, tune_by=saved.tune_by or OLD_TUNING)
 

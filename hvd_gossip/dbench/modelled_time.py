@@ -12,7 +12,6 @@ import numpy as np
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import uses_graph
-from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import TRAFFIC_OPTIONS, step_costs
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
@@ -119,7 +118,7 @@ def changed_links(*descriptions: str | list[str]) -> list[str]:
     links: dict[str, dict[str, Any]] = {}
     for texts in map(configuration.as_list, descriptions):
         parse_links(texts)
-        for name, values in (spec_string.parse(current_spec("link", text)) for text in texts):
+        for name, values in map(spec_string.parse, texts):
             links.setdefault(name, {}).update(values)
     return [f"{name}:{','.join(f'{key}={value!r}' for key, value in values.items())}" for name, values in links.items()]
 

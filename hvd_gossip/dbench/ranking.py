@@ -11,8 +11,6 @@ from typing import NamedTuple
 import numpy as np
 import scipy.stats
 
-from hvd_gossip.compat.aliases import keep_old_names
-
 __all__ = ["Concordance", "concordance", "ranks"]
 
 
@@ -66,6 +64,3 @@ def concordance(ranked: np.ndarray) -> Concordance:
         return Concordance(np.nan, np.nan)
     statistic, p = scipy.stats.friedmanchisquare(*complete)
     return Concordance(float(statistic) / (tensors * (implementations - 1)), float(p))
-
-
-keep_old_names(__name__)

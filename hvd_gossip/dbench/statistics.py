@@ -9,8 +9,6 @@ from typing import NamedTuple
 import numpy as np
 import scipy.stats
 
-from hvd_gossip.compat.aliases import keep_old_names
-
 __all__ = ["CONFIDENCE", "POWER", "ROUNDING", "Interval", "correlation", "holm", "mean", "tau"]
 
 CONFIDENCE = 0.95
@@ -164,6 +162,3 @@ def as_vector(values: Sequence[float]) -> np.ndarray:
     if v.ndim != 1 or not len(v):
         raise ValueError(f"Expected a non-empty one-dimensional array, but got shape {v.shape}.")
     return v
-
-
-keep_old_names(__name__)

@@ -1,7 +1,5 @@
 """Communication graphs and their mixing matrices: pure mathematics, without torch or MPI."""
 
-from hvd_gossip.compat.aliases import keep_old_names
-from hvd_gossip.graphs import old_names
 from hvd_gossip.graphs.analysis.consensus import consensus_rate, rounds_to_consensus, simulate_consensus
 from hvd_gossip.graphs.analysis.cost import gossip_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
@@ -105,5 +103,3 @@ __all__ = [
     "u_equistatic",
     "watts_strogatz",
 ]
-
-keep_old_names(__name__, old_names)

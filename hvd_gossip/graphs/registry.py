@@ -7,7 +7,6 @@ import re
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.edges import Pairs, from_pairs
 from hvd_gossip.graphs.schedules import Schedule, as_schedule
@@ -68,7 +67,7 @@ def build(text: str, n: int, seed: int = 0) -> Topology | Schedule:
     Raises:
         ValueError: the name or an option is unknown, a value is out of range, or a required option is missing.
     """
-    name, options = spec_string.parse(current_spec("graph", DENSE if text == AUTO else expand(text)))
+    name, options = spec_string.parse(DENSE if text == AUTO else expand(text))
     spec_string.check_choice("graph", name, GRAPHS)
     parameters = inspect.signature(GRAPHS[name]).parameters
     rule = None if "weights" in parameters else options.pop("weights", None)

@@ -13,7 +13,6 @@ from typing import NamedTuple, Protocol, cast
 import torch
 from torch import Tensor
 
-from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Buffers, Work
@@ -102,7 +101,6 @@ class Mixer(Protocol):
         """Return whether `start` would run this average in the background."""
         return False
 
-    @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
         """Start an average. A mixer that cannot run it in the background completes it before it returns.
 

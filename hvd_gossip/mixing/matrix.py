@@ -14,7 +14,6 @@ import scipy.sparse as sp
 import torch
 from torch import Tensor
 
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
@@ -371,6 +370,3 @@ class GroupedMixer(Mixer):
         self._groups._mix_buffer(means)
         for block, mixed in zip(blocks, means.split([count for count, _ in self._blocks]), strict=True):
             block.copy_(mixed[:, None].expand_as(block))
-
-
-keep_old_names(__name__)

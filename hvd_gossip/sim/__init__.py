@@ -1,6 +1,5 @@
 """The simulator: many replicas in one process, without MPI, by the same algorithms on stacked parameters."""
 
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.sim.optimizers import ELEMENTWISE
 from hvd_gossip.sim.probing import probe
@@ -8,5 +7,3 @@ from hvd_gossip.sim.simulator import Simulator
 from hvd_gossip.sim.stack import Stack
 
 __all__ = ["ELEMENTWISE", "EventSimulator", "Simulator", "Stack", "probe"]
-
-keep_old_names(__name__)

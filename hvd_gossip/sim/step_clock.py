@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.asynchronous.pace import Pace
-from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.cost import (
@@ -338,7 +337,6 @@ class ClockedMixer(DelegatingMixer):
                 self._time_mix(average.buffers)
             self._has_delayed = True
 
-    @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
         """Compute the average at once; on the clock it runs in the background if the algorithm's averages are late."""
         with self._clock.in_background() if self._averages_later else nullcontext():

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.tasks import user_task
 from hvd_gossip.tasks.acoustic import acoustic
 from hvd_gossip.tasks.base import ACCURACY, DataSummary, Metric, Recipe, Samples, Task
@@ -113,6 +112,3 @@ def check_name(name: str) -> None:
         user_task.check_file(name)
     else:
         spec_string.check_choice("task", name, TASKS)
-
-
-keep_old_names(__name__)

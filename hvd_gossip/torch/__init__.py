@@ -12,7 +12,6 @@ from hvd_gossip.balance.loader import BalancedLoader
 from hvd_gossip.balance.monitor import StepTimes
 from hvd_gossip.comm.collectives.operation import HorovodInternalError
 from hvd_gossip.comm.collectives.process_set import ProcessSet, add_process_set, global_process_set, remove_process_set
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.torch import elastic, mpi_ops
 from hvd_gossip.torch.averaging import averaged, consensus_distance, merge
 from hvd_gossip.torch.basics import (
@@ -254,4 +253,3 @@ __all__ = [
 
 # Type checkers would take every name for granted if they saw this.
 globals()["__getattr__"] = refuse_name
-keep_old_names(__name__)

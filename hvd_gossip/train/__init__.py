@@ -7,9 +7,6 @@
 `run` starts a run, and `trainer` is the loop.
 """
 
-from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.train.options import TrainConfig
 
 __all__ = ["TrainConfig"]
-
-keep_old_names(__name__)

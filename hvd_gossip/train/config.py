@@ -16,10 +16,9 @@ from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.method_choice import Choice, choose_method
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
-from hvd_gossip.compat.aliases import keep_old_names
-from hvd_gossip.compat.runs import current_options, stored_options
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
+from hvd_gossip.migrations.runs import current_options, stored_options
 from hvd_gossip.mixing.dtypes import compression_dtype
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
@@ -343,6 +342,3 @@ def differences(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     return [
         f"{name}: {old.get(name)!r}, now {new.get(name)!r}" for name in names if before.get(name) != after.get(name)
     ]
-
-
-keep_old_names(__name__)

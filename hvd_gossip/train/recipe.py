@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 import torch
 
-from hvd_gossip.compat.runs import first_recipe
+from hvd_gossip.migrations.runs import first_recipe
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig

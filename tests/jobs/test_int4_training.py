@@ -35,8 +35,8 @@ def test_four_bits_need_no_horovod_equal_the_simulation_and_resume_exactly(run, 
     assert records(tmp_path / "next")[0]["train_loss"] < records(whole)[-1]["train_loss"]
 
 
-def test_bench_trains_by_the_default_and_knows_the_released_name_of_gossip(cli, tmp_path):
-    methods = ["default", "gossip, default, bf16", "default:compression=int4", "gossip:algorithm=auto"]
+def test_bench_trains_by_the_default_and_by_gossip(cli, tmp_path):
+    methods = ["default", "gossip, adaptive groups, bf16", "default:compression=int4", "gossip:algorithm=auto"]
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--target=1", "--steps=[5]"]
     cli(2, "bench", *options, "--methods", json.dumps(methods), "--json", tmp_path / "race.json").check()
     race = json.loads((tmp_path / "race.json").read_text())["race"]

@@ -8,7 +8,6 @@ from torch.profiler import ProfilerActivity, profile
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import Algorithm, Capabilities
 from hvd_gossip.comm.runtime import progress_thread, stall
-from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.mixing.base import Average, DelegatingMixer, assign, mix_last
 
 from .test_optimizer import OPTIMIZERS, backward, model, parameters_equal
@@ -138,18 +137,6 @@ def test_a_mixer_of_the_user_sees_every_average(here):
 
     train(here, Steps(lambda x, update, mixer: ends_with_mix_last(x, update, Timed(mixer))))
     assert len(seen) == 4 * (here.size > 1)
-
-
-def test_the_hint_that_start_was_in_the_first_release_changes_nothing(here, background):
-    def hints(x, update, mixer):
-        update()
-        mixer.start(x, True)
-        mixer.mix(x)
-
-    warn_renamed.cache_clear()
-    with pytest.warns(FutureWarning, match="returns a Work"):
-        module, _ = train(here, Steps(hints, overlaps_forward=True), overlaps=True)
-    parameters_equal(module, train(here, "dpsgd")[0], exact=True)
 
 
 @pytest.mark.parametrize("algorithm", ["dasgd:period=4", "noloco:period=4,delay=1,outer_momentum=0"])

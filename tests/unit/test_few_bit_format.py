@@ -8,9 +8,9 @@ import torch
 from adaptive_reference import packed_squares
 from kernel_choice import use_kernels
 
-from hvd_gossip.compat.few_bits import differences_in_format_2, squares_in_format_2, unpack_differences
 from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import Floor, PackedDifferences, PackedSquares, Replacement, Source, reference
+from hvd_gossip.migrations.few_bits import differences_in_format_2, squares_in_format_2, unpack_differences
 from hvd_gossip.mixing.kernels import segments, updates
 from hvd_gossip.mixing.packed_means import Place, mean_of_packed_rows
 

@@ -18,7 +18,7 @@ import hvd_gossip
 
 PACKAGE = "hvd_gossip"
 FLOORS = {
-    **dict.fromkeys(("", "compat", "graphs", "membership", "metrics", "utils"), 0),
+    **dict.fromkeys(("", "graphs", "membership", "metrics", "migrations", "utils"), 0),
     **dict.fromkeys(("mixing", "compression", "asynchronous"), 1),
     **dict.fromkeys(("algorithms", "balance", "comm", "mean_gradients"), 2),
     **dict.fromkeys(("torch", "ddp", "sim", "tasks", "models"), 3),
@@ -169,15 +169,6 @@ def test_order_holds_inside_rooms(edges: dict[str, set[str]]) -> None:
 def test_rooms_without_mpi_reach_no_comm(edges: dict[str, set[str]], room: str) -> None:
     other = f"{PACKAGE}.{APART[room]}"
     assert {name for name in reached(edges, f"{PACKAGE}.{room}") if name.startswith(other)} == set()
-
-
-def test_compat_and_graphs_do_not_import_each_other(edges: dict[str, set[str]]) -> None:
-    """Graphs translate old spellings with compat, so compat must not reach graphs, not even by a name in a table."""
-    assert {name for name in reached(edges, f"{PACKAGE}.compat") if name.startswith(f"{PACKAGE}.graphs")} == set()
-    names_graphs = re.compile(rf"({PACKAGE}\.)?graphs($|[.:])")
-    for name, source in modules(Path(hvd_gossip.__file__).parent / "compat").items():
-        constants = [node.value for node in ast.walk(ast.parse(source.text)) if isinstance(node, ast.Constant)]
-        assert [text for text in constants if names_graphs.match(str(text))] == [], name
 
 
 def test_no_communicator_is_called_outside_comm() -> None:

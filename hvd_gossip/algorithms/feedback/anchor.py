@@ -28,10 +28,10 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.averages import Averages
 from hvd_gossip.algorithms.feedback.controller import Plan
-from hvd_gossip.compat.few_bits import upgrade_anchor
 from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import PackedDifferences, Source
 from hvd_gossip.graphs.families.group_cycle import ALL_RANKS, WITHIN_NODES
+from hvd_gossip.migrations.few_bits import upgrade_anchor
 from hvd_gossip.mixing.base import Buffers, Mixer, copies, set_partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows
 from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks, split_blocks

@@ -26,9 +26,9 @@ from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.controller import Controller, Plan
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
 from hvd_gossip.algorithms.feedback.statistics import real_length
-from hvd_gossip.compat.few_bits import upgrade_squares
 from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import SQUARE_BYTES, Floor, Gradients, PackedSquares, Replacement
+from hvd_gossip.migrations.few_bits import upgrade_squares
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.kernels.segments import count_blocks, split_blocks
 from hvd_gossip.mixing.work import Work

@@ -30,7 +30,6 @@ from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.groups import GroupTransport
 from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
 from hvd_gossip.comm.transport.routes import Routes, direct_transport
-from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
@@ -381,7 +380,6 @@ class NeighborMixer(RankMixer):
             return "an average over all ranks has to block with on_failure"
         return None
 
-    @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
         if self.why_blocking(average):
             return super().start(average, out)

@@ -10,7 +10,6 @@ from torch import Tensor
 
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.recovery import Recovery
-from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, IdentityMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -106,7 +105,6 @@ class SurvivingMixer(DelegatingMixer, RankMixer):
         # A rank that steps alone exchanges nothing, so there is nothing to warn about.
         return None if self.is_alone else self._mixer.why_blocking(average)
 
-    @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
         work = self.exchange(self._mixer.start, average, out)
         if work is None:

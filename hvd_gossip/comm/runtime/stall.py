@@ -15,7 +15,6 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from hvd_gossip.comm.runtime import communicators, job, mpi as MPI, process, shutdown, tree
-from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership import link
 from hvd_gossip.utils.logs import get_logger, with_prefix
 from hvd_gossip.utils.profiling import is_profiling, profiled
@@ -42,9 +41,9 @@ __all__ = [
 
 logger = get_logger(__name__)
 
-STALL_CHECK_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
+STALL_CHECK_TIME_SECONDS = float(os.environ.get("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
 """Seconds after which a waiting rank reports which ranks are missing."""
-STALL_SHUTDOWN_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", "inf"))
+STALL_SHUTDOWN_TIME_SECONDS = float(os.environ.get("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", "inf"))
 """Seconds after which a waiting rank ends the job."""
 SPINS = 200
 """Looks without sleep: a rank that comes within microseconds is not missed by a nap."""

@@ -54,7 +54,7 @@ __all__ = [
 
 MAX_BITS = 8
 STORED_FORMAT = 3
-"""The number of these formats in checkpoints. `hvd_gossip.compat.few_bits` reads the earlier ones."""
+"""The number of these formats in checkpoints. `hvd_gossip.migrations.few_bits` reads the earlier ones."""
 
 
 def new_sizes(length: int, device: torch.device) -> Tensor:

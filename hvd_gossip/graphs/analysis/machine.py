@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number
 
@@ -88,7 +87,7 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
     """
     links, given = {"intra_node": INTRA_NODE, "inter_node": INTER_NODE}, set[str]()
     for text in texts:
-        name, options = spec_string.parse(current_spec("link", text))
+        name, options = spec_string.parse(text)
         spec_string.check_choice("link", name, links)
         if not options:
             raise ValueError(f"Link {text!r} has no values. Set any of {name}:latency=…,bandwidth=…,overhead=…")
@@ -108,7 +107,7 @@ def describe_links(ranks_per_node: int, texts: Sequence[str]) -> str:
         >>> describe_links(1, ["inter_node:bandwidth=125e6"])
         '1 rank on each node, 1 Gbit/s and 2 µs between nodes'
     """
-    links, given = parse_links(texts), {spec_string.parse(current_spec("link", text))[0] for text in texts}
+    links, given = parse_links(texts), {spec_string.parse(text)[0] for text in texts}
     places = {"inter_node": "between nodes"} | ({"intra_node": "inside a node"} if ranks_per_node > 1 else {})
     parts = [
         f"{links[name].bandwidth * 8e-9:.3g} Gbit/s and {1e6 * links[name].latency:,g} µs {place}"

@@ -22,10 +22,10 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
-from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.tentative import copy_gradients
+from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update

@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.compat.runs import PARSER_TYPES, current_manifest, current_state
 from hvd_gossip.membership import link
+from hvd_gossip.migrations.runs import PARSER_TYPES, current_manifest, current_state
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.utils.files import digest, replace, write
@@ -30,7 +30,7 @@ from hvd_gossip.utils.files import digest, replace, write
 __all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
 
 FORMAT = 3
-"""A new one needs a migration in `compat.runs`, and stored examples in the tests."""
+"""A new one needs a migration in `migrations.runs`, and stored examples in the tests."""
 MANIFEST = "manifest.json"
 NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")
 

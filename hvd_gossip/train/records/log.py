@@ -16,9 +16,9 @@ import numpy as np
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from hvd_gossip.compat.runs import current_record
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.migrations.runs import current_record
 from hvd_gossip.tasks import Metric
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig

@@ -21,7 +21,6 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.packed_means import Packed
@@ -144,7 +143,6 @@ class PendingWork(DelegatingMixer):
             self._has_warned = True
             warn_of_blocking(reason)
 
-    @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
         """Start a deferred or partial average if it overwrites the parameters, and otherwise a late one."""
         if isinstance(self._mixer, StreamingMixer):

@@ -12,10 +12,10 @@ from image_folders import write_cifar, write_photographs
 
 from hvd_gossip import tasks
 from hvd_gossip.cli.main import main
-from hvd_gossip.compat.runs import MIGRATIONS
 from hvd_gossip.dbench import experiment_file, runs
 from hvd_gossip.dbench.experiment import run_specs
 from hvd_gossip.dbench.report import groups
+from hvd_gossip.migrations.runs import MIGRATIONS
 from hvd_gossip.train import config, setup
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.options import TrainConfig

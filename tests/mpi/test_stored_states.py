@@ -1,17 +1,8 @@
-"""A script of release 0c97a42 trains on ranks, and continues from the states that it saved then."""
-
-from __future__ import annotations
-
-import warnings
+"""Ranks continue from the states that a script saved with release 0c97a42."""
 
 import pytest
 import torch
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", FutureWarning)
-    from released import program_0c97a42 as program
-
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+from released import program_0c97a42 as program
 
 
 @pytest.mark.ranks(2, reason="the states are those of two ranks")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from hvd_gossip.compat.spellings import Tell, current_option, current_spec, quiet
+from hvd_gossip.migrations.spellings import current_option, current_spec
 
 __all__ = [
     "ADDED_OPTIONS",
@@ -42,6 +42,8 @@ EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
 FIRST_RECIPE_FIELDS = ("epochs", "batch_size", "lr", "weight_decay", "warmup_epochs", "max_lr", "optimizer")
 OLD_TUNING: Final = "metric"
 """What experiments chose learning rates by before they said so."""
+SPECS = {"algorithm": "algorithm", "graph": "graph", "clock.link": "link"}
+"""The options of a run that hold spec strings, and what these describe."""
 RECORD_ENTRIES = {"rate": "lr"}
 PARSER_TYPES: list[Any] = [
     (float, "jsonargparse.typing.NonNegativeFloat"),
@@ -52,10 +54,15 @@ PARSER_TYPES: list[Any] = [
 """Numbers that checkpoints hold under the name of a type of the parser, for `torch.serialization.safe_globals`."""
 
 
-def current_options(options: Mapping[str, Any], tell: Tell = quiet) -> Values:
+def current_options(options: Mapping[str, Any]) -> Values:
     """Return dotted names and values of options of a run in today's spelling."""
-    values = {current_option("train", name, tell): value for name, value in options.items()}
-    return values | {kind: current_spec(kind, values[kind], tell) for kind in ("algorithm", "graph") if kind in values}
+    values = {current_option("run", name): value for name, value in options.items()}
+    for name, kind in SPECS.items():
+        if isinstance(values.get(name), str):
+            values[name] = current_spec(kind, values[name])
+        elif isinstance(values.get(name), list):
+            values[name] = [current_spec(kind, text) for text in values[name]]
+    return values
 
 
 def stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any]) -> Values:

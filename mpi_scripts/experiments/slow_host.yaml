@@ -18,7 +18,7 @@ options:                  # for all runs
   task: characters        # a small GPT stands in for the large one
   epochs: 8
   data: {batch_size: 4}
-  lr: {warmup_epochs: 0.25}
+  lr: {scaling: linear, warmup_epochs: 0.25}
   evaluate: averaged
   keep_checkpoints: 0
   merge: false

@@ -104,8 +104,11 @@ class Run:
     def arguments(self) -> list[str]:
         """Of `hvd-gossip`."""
         tuning = f"--data.validation {VALIDATION_PART} --evaluate averaged" if self.seed == TUNING_SEED else ""
-        own = f"--lr.base {self.rate / self.n:.4g} --seed {self.seed} {tuning} --keep_checkpoints 0 --run {self.folder}"
-        return f"simulate -n {self.n} {self.options} {own}".split()
+        # The studies measure the papers' D-PSGD wherever the options give only a graph.
+        method = "" if "--algorithm" in self.options else "--algorithm dpsgd"
+        rate = f"--lr.base {self.rate / self.n:.4g} --lr.scaling linear"
+        own = f"--seed {self.seed} {tuning} --keep_checkpoints 0 --run {self.folder}"
+        return f"simulate -n {self.n} {self.options} {method} {rate} {own}".split()
 
     @property
     def command(self) -> str:

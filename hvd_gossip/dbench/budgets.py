@@ -11,6 +11,7 @@ import torch
 
 from hvd_gossip import tasks
 from hvd_gossip.dbench.step_costs import step_costs
+from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import adaptive_graph, config as configuration, setup
 from hvd_gossip.train.backends.sampling import Batches
@@ -18,12 +19,12 @@ from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 
 __all__ = [
+    "ada_graph",
     "epochs_of_equal_bytes",
     "epochs_of_equal_steps",
     "epochs_of_equal_time",
     "load_task",
     "resolved",
-    "sparse_ada",
 ]
 
 MAX_EPOCH_FACTOR = 100
@@ -47,11 +48,11 @@ def resolved(config: TrainConfig, n: int, task: Task | None = None) -> tuple[Tra
     return configuration.resolve(setup.keep_algorithm(config, n), task, n), task
 
 
-def sparse_ada(config: TrainConfig, n: int) -> str:
-    """Return the spec string that `ada` without options stood for in such a run up to release 0.5.0."""
+def ada_graph(config: TrainConfig, n: int, rule: adaptive_graph.AdaRule) -> str:
+    """Return the spec string that `ada` without options stands for in a run with this rule."""
     filled, task = resolved(config, n)
     steps = setup.count_steps(filled, task, n)
-    return adaptive_graph.fit_to_length(filled, setup.method_of(config), steps, adaptive_graph.SPARSE)
+    return adaptive_graph.fit_to_length(filled, setup.method_of(config), steps, rule)
 
 
 def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, reference_n: int) -> int:
@@ -140,5 +141,6 @@ def shard_lengths(config: TrainConfig, n: int) -> list[int]:
 @lru_cache(maxsize=16)
 def count_parameters(name: str, folder: str | None, model: str | None, **options: Any) -> int:
     """Return the number of parameters that are trained in a model of a task."""
-    built, _ = model_of(TrainConfig(task=name, model=model), load_once(name, folder, **options), torch.device("cpu"))
+    task = load_once(name, folder, **options)
+    built, _ = model_of(TrainConfig(task=name, model=model), task, torch.device("cpu"), Conventions())
     return sum(parameter.numel() for parameter in built.parameters() if parameter.requires_grad)

@@ -22,9 +22,9 @@ from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
 from hvd_gossip.algorithms.method_choice import choose_method, gossip_options
 from hvd_gossip.dbench import budgets
-from hvd_gossip.migrations.runs import experiment_layout
+from hvd_gossip.migrations.experiments import default_algorithm, experiment_layout
 from hvd_gossip.mixing.dtypes import compression_dtype
-from hvd_gossip.train.adaptive_graph import ADA, SPARSE, UNFITTED, AdaRule, stored_rule
+from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values, to_dataclass
@@ -262,11 +262,8 @@ def run_spec(
             + (f" and set {instead} at the top level of the file" if instead else "")
             + (" or in the implementation" if instead in GRID else "")
         )
-    if options.get("graph") == ADA and run_with_rule(parent, name, UNFITTED) and stored_rule(folder) != UNFITTED:
-        # With any option, Ada thins out as it did in the runs that an earlier release has left here.
-        options["graph"] = f"{ADA}:k_min=2"
-    if uses_default(options) and began_with_dpsgd(parent):
-        options["algorithm"] = "dpsgd"
+    if uses_default(options) and (algorithm := default_algorithm(parent)):
+        options["algorithm"] = algorithm
     if experiment.extension is not None:
         options["extension"] = experiment.extension
     if learning_rate is not None:
@@ -285,29 +282,15 @@ def uses_default(options: Mapping[str, Any]) -> bool:
     return choose_method(**named, compression=compression_dtype(options.get("compression"))).default is not None
 
 
-def began_with_dpsgd(parent: Path) -> bool:
-    """Return whether an experiment has runs of a release whose default algorithm was dpsgd."""
-    return any(has_old_default(path.parent) for path in parent.glob(f"*/{run_folder.ABOUT}"))
-
-
-@lru_cache(maxsize=4096)
-def has_old_default(folder: Path) -> bool:
-    """Read a run's release once, since each of the other runs asks; a damaged run is reported when it is read."""
-    try:
-        return run_folder.predates_adaptive_groups(folder)
-    except ValueError:
-        return False
-
-
 @lru_cache(maxsize=4096)
 def ada_rule_of(folder: Path) -> AdaRule | None:
     """Do `stored_rule` once for a run that has begun, since each of the others asks."""
     return stored_rule(folder)
 
 
-def run_with_rule(parent: Path, name: str, rule: AdaRule) -> Path | None:
-    """Return the folder of a run of an implementation that has begun with this rule for Ada, if there is one."""
-    return next((folder for folder in runs_of(parent, name) if ada_rule_of(folder) == rule), None)
+def run_with_sparse_ada(parent: Path, name: str) -> Path | None:
+    """Return the folder of a run of an implementation whose Ada has begun without a dense start, if there is one."""
+    return next((folder for folder in runs_of(parent, name) if (rule := ada_rule_of(folder)) and not rule.k0), None)
 
 
 def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:
@@ -324,10 +307,13 @@ def completed(experiment: Experiment, specs: list[RunSpec]) -> list[RunSpec]:
 
 def with_stored_ada(spec: RunSpec) -> RunSpec:
     """Return a run whose Ada starts as sparse as in the other runs of its implementation, which it is compared with."""
-    is_new_ada = spec.options.get("graph") == ADA and stored_rule(spec.folder) is None
-    if not is_new_ada or not run_with_rule(spec.folder.parent, spec.implementation, SPARSE):
+    if spec.options.get("graph") != ADA or stored_rule(spec.folder):
         return spec
-    graph = budgets.sparse_ada(spec.config(), spec.n)
+    other = run_with_sparse_ada(spec.folder.parent, spec.implementation)
+    rule = ada_rule_of(other) if other else None
+    if rule is None:
+        return spec
+    graph = budgets.ada_graph(spec.config(), spec.n, rule)
     return dataclasses.replace(spec, options={**spec.options, "graph": graph})
 
 
@@ -359,7 +345,7 @@ def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunS
 
 
 def stored_epochs(spec: RunSpec, is_own: bool = True) -> int | None:
-    """Return the epochs that a run, or one of another seed, has begun with; releases may differ in their estimates."""
+    """Return the epochs that a run, or one of another seed, has begun with, which a new estimate must not change."""
     folders = [spec.folder] if is_own else runs_of(spec.folder.parent, spec.implementation, spec.n)
     paths = (path for folder in folders if (path := folder / run_folder.CONFIG).exists())
     return next((run_folder.read_config(path).get("epochs") for path in paths), None)
@@ -385,7 +371,7 @@ def budget_config(experiment: Experiment, name: str, n: int, seed: int) -> Train
     """Return the configuration whose costs are those of a run, whatever its number of epochs turns out to be."""
     spec = run_spec(experiment, name, n, seed, None)
     # The run folder decides how dense Ada starts.
-    folder = run_with_rule(spec.folder.parent, name, SPARSE) if spec.options.get("graph") == ADA else None
+    folder = run_with_sparse_ada(spec.folder.parent, name) if spec.options.get("graph") == ADA else None
     return dataclasses.replace(spec.config(), run=str(folder or spec.folder))
 
 

@@ -6,7 +6,6 @@ import dataclasses
 import re
 import shlex
 import unicodedata
-import warnings
 from functools import lru_cache, partial
 from pathlib import Path
 from string import Formatter
@@ -14,12 +13,12 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from hvd_gossip.dbench import papers
 from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.dbench.resources import without_resources
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.migrations.runs import ADDED_OPTIONS, OLD_TUNING, current_options, experiment_layout
+from hvd_gossip.migrations.experiments import OLD_TUNING, experiment_layout
+from hvd_gossip.migrations.runs import ADDED_OPTIONS, current_options
 from hvd_gossip.migrations.spellings import current_option
 from hvd_gossip.train import extension, setup
 from hvd_gossip.train.config import RECIPE_RULES, check_simulated, check_values
@@ -49,23 +48,6 @@ def read(path: Path, is_dry_run: bool = False) -> Experiment:
         raise ValueError(f"The experiment would overwrite {path} with its own copy. Rename it or change `folder`.")
     # The runs that are left must be comparable with those that are done.
     saved = read_copy(folder)
-    if saved and has_runs(folder) and adds_resources(experiment, saved) and papers.is_bundled(path):
-        # Earlier releases asked for no GPUs and cores, and the job that began these runs may not have them.
-        warnings.warn(
-            f"{folder} was begun without requesting GPUs and cores, so it may train on CPUs. To request them, set "
-            f'launch: "{experiment.launch}" in {copy_path(folder)}.',
-            stacklevel=1,
-        )
-        experiment.launch = saved.launch
-    if saved and adds_first_rates(experiment, saved) and papers.is_bundled(path):
-        # Earlier releases shipped these files without learning rates, and the same command must resume their runs.
-        warnings.warn(
-            f"{folder} was begun without learning_rates, so it continues as in {copy_path(folder)}. To tune them, "
-            "copy the experiment with --copy and set another folder.",
-            stacklevel=1,
-        )
-        launch = saved.launch if has_runs(folder) else experiment.launch
-        experiment = dataclasses.replace(saved, folder=experiment.folder, launch=launch)
     for name, default in RECIPE_RULES.items():
         if saved and saved.options[name] != default:
             experiment.options.setdefault(name, saved.options[name])
@@ -97,16 +79,6 @@ def previews_extension(experiment: Experiment) -> bool:
 def has_rates(experiment: Experiment) -> bool:
     """Return whether any implementation has learning rates other than the recipe's."""
     return any(experiment.grid(name).learning_rates for name in experiment.implementations)
-
-
-def adds_first_rates(experiment: Experiment, saved: Experiment) -> bool:
-    """Return whether an experiment has learning rates for a folder whose runs all use the recipe's."""
-    return bool(experiment.learning_rates) and not has_rates(saved)
-
-
-def adds_resources(experiment: Experiment, saved: Experiment) -> bool:
-    """Return whether an experiment asks for GPUs and cores in a folder whose `launch` asked for none."""
-    return experiment.launch != saved.launch == without_resources(experiment.launch)
 
 
 def has_runs(folder: Path) -> bool:
@@ -292,9 +264,8 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
     if not saved or not (differing := conflicts(entries(saved), entries(experiment), folder)):
         return
     advice = "An existing experiment can only be extended with more seeds, scales, implementations and learning rates."
-    if adds_first_rates(experiment, saved):
-        path = shlex.quote(str(copy_path(folder)))
-        advice = f"To resume those runs, which have no learning_rates, use: hvd-gossip dbench {path}"
+    if has_runs(folder):
+        advice += f" To resume its runs, use: hvd-gossip dbench {shlex.quote(str(copy_path(folder)))}"
     raise ValueError(
         f"{folder} holds the runs of another experiment (see {copy_path(folder)}), which differs in "
         f"{', '.join(differing)}. Choose another folder. {advice}"

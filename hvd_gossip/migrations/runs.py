@@ -1,4 +1,4 @@
-"""Run folders and experiments of earlier releases, as today's release would have stored them.
+"""Run folders of earlier releases, as today's release would have stored them.
 
 Migrations work on what has been read: opening a folder changes none of its files.
 """
@@ -6,20 +6,20 @@ Migrations work on what has been read: opening a folder changes none of its file
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from hvd_gossip.migrations.spellings import current_option, current_spec
 
 __all__ = [
     "ADDED_OPTIONS",
-    "OLD_TUNING",
     "PARSER_TYPES",
+    "UNFITTED_ADA",
+    "Conventions",
+    "conventions_of",
     "current_manifest",
     "current_options",
     "current_record",
     "current_state",
-    "experiment_layout",
     "first_recipe",
     "stored_options",
 ]
@@ -40,8 +40,8 @@ ADDED_OPTIONS: Values = {
 EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
 """What options did that were stored without a value, where that is not what their default does."""
 FIRST_RECIPE_FIELDS = ("epochs", "batch_size", "lr", "weight_decay", "warmup_epochs", "max_lr", "optimizer")
-OLD_TUNING: Final = "metric"
-"""What experiments chose learning rates by before they said so."""
+UNFITTED_ADA = "ada:k_min=2"
+"""What a stored graph "ada" means: it thins out over 100 epochs. Later runs store the options that fit their length."""
 SPECS = {"algorithm": "algorithm", "graph": "graph", "clock.link": "link"}
 """The options of a run that hold spec strings, and what these describe."""
 RECORD_ENTRIES = {"rate": "lr"}
@@ -76,8 +76,35 @@ def stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any]) -> V
     if values.get("optimizer.name", "sgd") != "sgd":
         # It was stored without any effect, and is refused now.
         values.pop("optimizer.momentum", None)
+    if values.get("graph") == "ada":
+        values["graph"] = UNFITTED_ADA
     empty = {name: EMPTY_OPTIONS.get(name, defaults.get(name)) for name, value in values.items() if value is None}
     return {**defaults, **ADDED_OPTIONS, **values, **empty}
+
+
+class Conventions(NamedTuple):
+    """Settings that no option of a run controls, and that a stored run keeps. The defaults are those of a new run.
+
+    Attributes:
+        reads_text_verbatim: whether all files of a text folder are joined, without formats or splits.
+        seeds_user_code: whether all generators are seeded for a task file's models and samples.
+        fits_metric: whether the loss replaces the default metric of a model that is no classifier.
+        expects_conditional_layers: whether batches and simulated optimizers allow for layers that do not always run.
+    """
+
+    reads_text_verbatim: bool = False
+    seeds_user_code: bool = True
+    fits_metric: bool = True
+    expects_conditional_layers: bool = True
+
+
+def conventions_of(about: Mapping[str, Any]) -> Conventions:
+    """Return the conventions of a stored run, given the entries of its about.json."""
+    conventions = Conventions(reads_text_verbatim="digest" not in about["task"])
+    if "files" in about["task"]:
+        return conventions
+    # Releases up to 0.5.0 recorded no checksums of task files.
+    return conventions._replace(seeds_user_code=False, fits_metric=False, expects_conditional_layers=False)
 
 
 def first_recipe(recipe: Mapping[str, Any]) -> Values:
@@ -148,29 +175,3 @@ def current_state(state: Values, version: int) -> Values:
     for migration in MIGRATIONS[version - 1 :]:
         state = migration.state(state)
     return state
-
-
-class Layout(NamedTuple):
-    """How the folder of an experiment is kept.
-
-    Attributes:
-        file: the name of the experiment's copy.
-        lr_prefix: what stands before the learning rate in the name of a run.
-        validates: whether learning rates are chosen by runs of their own on validation samples; otherwise by the
-            results of the first seed.
-    """
-
-    file: str
-    lr_prefix: str
-    validates: bool
-
-
-LAYOUT = Layout("experiment.yaml", "-lr", validates=True)
-FIRST_LAYOUT = Layout("plan.yaml", "-r", validates=False)
-
-
-def experiment_layout(folder: Path) -> Layout:
-    """Return the layout that an experiment's folder was begun with, and keeps."""
-    has_first_file = (folder / FIRST_LAYOUT.file).exists() and not (folder / LAYOUT.file).exists()
-    # Without runs beside it, a file of this name is the user's own.
-    return FIRST_LAYOUT if has_first_file and any(folder.glob("*-n*-s*/config.yaml")) else LAYOUT

@@ -10,18 +10,19 @@ from typing import NamedTuple
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.fitted_ada import ADA, dense_start, fitted_ada, length_of
+from hvd_gossip.migrations.runs import UNFITTED_ADA
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 
-__all__ = ["ADA", "SPARSE", "UNFITTED", "AdaRule", "choose_rule", "fit_to_length", "stored_rule", "warn_if_constant"]
+__all__ = ["ADA", "AdaRule", "choose_rule", "fit_to_length", "stored_rule", "warn_if_constant"]
 
 FITTED = re.compile(r"ada:(?:k0=(\d+),)?(?:by=round,)?over=\d+")
 """The spec strings that `fit_to_length` returns."""
 
 
 class AdaRule(NamedTuple):
-    """How a run reads `ada` without options. A stored run keeps the rule of the release that began it.
+    """How a run reads `ada` without options. A stored run keeps the rule that gave its graph.
 
     Attributes:
         is_fitted: whether the graph thins out over the length of the run.
@@ -32,28 +33,22 @@ class AdaRule(NamedTuple):
     k0: int | None = None
 
 
-UNFITTED = AdaRule(is_fitted=False)
-"""The rule of the first releases, in which the graph thins out over 100 epochs."""
-SPARSE = AdaRule(is_fitted=True)
-"""The rule of later releases up to 0.5.0."""
-
-
 def stored_rule(folder: Path) -> AdaRule | None:
     """Return the rule that gives the graph of the run in a folder, or None if there is no such run or rule."""
     path = folder / run_folder.CONFIG
     graph = run_folder.read_config(path).get("graph") if path.exists() else None
-    if graph == ADA:
-        return UNFITTED
+    if graph == UNFITTED_ADA:
+        return AdaRule(is_fitted=False)
     match = FITTED.fullmatch(str(graph))
     if not match:
         return None
-    return SPARSE if match[1] is None else AdaRule(is_fitted=True, k0=int(match[1]))
+    return AdaRule(is_fitted=True, k0=int(match[1]) if match[1] else None)
 
 
 def choose_rule(config: TrainConfig, n: int) -> AdaRule:
     """Return the rule of a run on n replicas: that of its folder, of the run that it continues, or of a new run."""
     if config.graph != ADA:
-        return UNFITTED
+        return AdaRule(is_fitted=False)
     if own := stored_rule(configuration.run_path(config, n)):
         return own
     if config.keep_epochs and config.init_from:
@@ -66,9 +61,11 @@ def choose_rule(config: TrainConfig, n: int) -> AdaRule:
 
 def fit_to_length(config: TrainConfig, method: Algorithm, steps: int, rule: AdaRule) -> str:
     """Return the graph of a run of this many steps, whose recipe is filled in; only a bare `ada` changes."""
+    if config.graph != ADA:
+        return config.graph
     length = length_of(config.epochs, method.round_of(steps - 1) + 1)
     assert length is not None
-    return fitted_ada(rule.k0, length) if rule.is_fitted else config.graph
+    return fitted_ada(rule.k0, length) if rule.is_fitted else UNFITTED_ADA
 
 
 def warn_if_constant(config: TrainConfig, method: Algorithm, graph: Schedule, steps: int) -> None:

@@ -18,7 +18,7 @@ from hvd_gossip.algorithms.method_choice import Choice, choose_method
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.migrations.runs import current_options, stored_options
+from hvd_gossip.migrations.runs import stored_options
 from hvd_gossip.mixing.dtypes import compression_dtype
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
@@ -253,7 +253,6 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
 
     resolved = dataclasses.replace(
         config,
-        **current_options({"graph": config.graph, "algorithm": config.algorithm}),
         **{name: given(getattr(config, name), default) for name, default in RECIPE_RULES.items()},
         **{name: given(getattr(config, name), getattr(recipe, name)) for name in RECIPE_SETTINGS},
         model=given(config.model, model),

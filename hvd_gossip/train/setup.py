@@ -24,6 +24,7 @@ from hvd_gossip.algorithms.method_choice import gossip_options
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
+from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
@@ -48,20 +49,20 @@ class Setup(NamedTuple):
         task: with its data, and with its recipe in the version of the run.
         algorithm: what is run.
         schedule: round -> graph, of replicas or of groups of them.
-        predates_seeding: whether release 0.5.0 or an earlier one has begun the run. The code of its task file then
-            keeps drawing from PyTorch's generator as it did there.
+        conventions: those that the run was begun with.
     """
 
     config: TrainConfig
     task: Task
     algorithm: Algorithm
     schedule: Schedule
-    predates_seeding: bool = False
+    conventions: Conventions = Conventions()
 
     @property
     def seeds(self) -> Seeds:
         """The seeds for the code of a task file. Our own tasks draw only from generators that they are given."""
-        return Seeds(self.config.seed if tasks.is_user_task(self.config.task) else None, not self.predates_seeding)
+        seed = self.config.seed if tasks.is_user_task(self.config.task) else None
+        return Seeds(seed, with_torch=self.conventions.seeds_user_code)
 
     @property
     def has_graph(self) -> bool:
@@ -103,7 +104,7 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
     if resolved.optimizer.name == "muon":
         models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}
         task = dataclasses.replace(task, models=models)
-    return Setup(resolved, task, method, graph, run_folder.predates_task_files(first_part(resolved, n)))
+    return Setup(resolved, task, method, graph, run_folder.read_conventions(first_part(resolved, n)))
 
 
 def count_steps(config: TrainConfig, task: Task, n: int) -> int:
@@ -120,9 +121,13 @@ def build_for_muon(constructor: Callable[[], nn.Module]) -> nn.Module:
 
 
 def load_task(config: TrainConfig, n: int) -> Task:
-    """Load the task; a run of an earlier release keeps the text that it began with."""
+    """Load the task; a stored run keeps the text that it began with."""
     folder = config.data.folder
-    if config.task == "characters" and folder and run_folder.predates_text_formats(first_part(config, n)):
+    if (
+        config.task == "characters"
+        and folder
+        and run_folder.read_conventions(first_part(config, n)).reads_text_verbatim
+    ):
         return characters(folder, verbatim=True)
     task = tasks.load(config.task, folder, **configuration.folder_options(vars(config.data)))
     if task.validation is not None and config.data.validation is None:
@@ -196,8 +201,6 @@ def check(config: TrainConfig, n: int) -> None:
 def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: bool | None = None) -> TrainConfig:
     """Return the configuration with the algorithm of its run folder, or of a new run, for "auto" and "gossip".
 
-    Earlier releases ran dpsgd by default, and their commands continue their runs.
-
     Args:
         config: as the user gave it.
         n: the number of replicas.
@@ -212,17 +215,11 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: b
         return chosen
     if chooses_bits:
         chosen = choose_bits(chosen, n, prefix, config.clock.spans_nodes(n) if spans_nodes is None else spans_nodes)
-    if gossip_options(config.algorithm):
+    if gossip_options(config.algorithm) or config.run is None:
         return chosen
-    old = dataclasses.replace(config, algorithm=DPSGD.name)
-    if config.run is not None:
-        path = configuration.run_path(config, n) / run_folder.CONFIG
-        return old if path.exists() and run_folder.read_config(path).get("algorithm") == DPSGD.name else chosen
-    for graph in (AUTO, DENSE):
-        folder = configuration.run_path(dataclasses.replace(old, graph=graph), n)
-        # Today's runs of dpsgd have the same names, but the user has asked for their algorithm.
-        if run_folder.predates_adaptive_groups(folder.with_name(prefix + folder.name)):
-            return old
+    path = configuration.run_path(config, n) / run_folder.CONFIG
+    if path.exists() and run_folder.read_config(path).get("algorithm") == DPSGD.name:
+        return dataclasses.replace(config, algorithm=DPSGD.name)
     return chosen
 
 
@@ -249,7 +246,7 @@ def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> Trai
     if config.graph != AUTO or method_of(config).chooses_groups:
         return config
     graph = automatic_graph(method_of(config), nodes or [0] * n, config.group_size is not None)
-    # Other nodes than before must find the same folder; one node, and earlier releases, name it after their graph.
+    # Other nodes than before must find the same folder; one node names it after its graph.
     folders = [configuration.run_path(dataclasses.replace(config, graph=name), n) for name in (AUTO, DENSE)]
     for folder in folders:
         if (path := folder / run_folder.CONFIG).exists():

@@ -23,24 +23,23 @@ with_and_without_sharing = pytest.mark.parametrize(
 
 
 @pytest.mark.parametrize(
-    ("release", "name", "warnings"),
+    ("release", "name"),
     [
-        ("0c97a42", "dpsgd", 2),
-        ("0c97a42", "gradient_tracking", 0),
-        ("502d5da", "dpsgd", 0),
-        ("502d5da", "gradient_tracking", 0),
-        ("502d5da", "adpsgd", 0),
-        pytest.param("d3c5e6e", "characters", 0, marks=needs_the_stored_text),
-        ("d3c5e6e", "diloco", 0),
+        ("0c97a42", "dpsgd"),
+        ("0c97a42", "gradient_tracking"),
+        ("502d5da", "dpsgd"),
+        ("502d5da", "gradient_tracking"),
+        ("502d5da", "adpsgd"),
+        pytest.param("d3c5e6e", "characters", marks=needs_the_stored_text),
+        ("d3c5e6e", "diloco"),
     ],
 )
-def test_a_stored_run_ends_as_in_its_release(train, tmp_path, monkeypatch, release, name, warnings):
+def test_a_stored_run_ends_as_in_its_release(train, tmp_path, monkeypatch, release, name):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{release}", tmp_path / release)
     monkeypatch.chdir(folder)
     expected = json.loads((folder / "expected.json").read_text())["runs"][name]
     job = train(expected["ranks"], *expected["options"].split(), "--run", name).check()
     assert "2 of 3 epochs are already done" in job.out
-    assert job.err.count("old spelling") == warnings
     *kept, last = records(folder / name)
     assert all(old.items() <= new.items() for old, new in zip(expected["stored_records"], kept, strict=True))
     tolerance = 0.01 if expected.get("resumed_is_exact", True) else 0.05

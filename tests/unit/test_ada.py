@@ -176,5 +176,5 @@ def test_given_options_and_stored_runs_keep_their_meaning_and_are_told_of_it(tmp
     with pytest.warns(UserWarning, match="never changes in this run, so each replica keeps 10 neighbors"):
         assert trained_graph(tmp_path, graph="ada:k0=10", epochs=7).config.graph == "ada:k0=10"
     (tmp_path / "config.yaml").write_text("{graph: ada, fit_recipe: true}")
-    with pytest.warns(UserWarning, match="'ada' never changes in this run, so each replica keeps 2"):
-        assert trained_graph(tmp_path, epochs=7).config.graph == "ada"
+    with pytest.warns(UserWarning, match="never changes in this run, so each replica keeps 2"):
+        assert trained_graph(tmp_path, epochs=7).config.graph == "ada:k_min=2"

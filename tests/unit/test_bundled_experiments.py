@@ -10,11 +10,9 @@ import yaml
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import experiment_file, papers
-from hvd_gossip.dbench.experiment import command, run_specs
+from hvd_gossip.dbench.experiment import run_specs
 from hvd_gossip.train.backends import device
 from hvd_gossip.train.recipe import scale
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(autouse=True)
@@ -27,12 +25,6 @@ def refusal(capsys, *words):
         main(["dbench", *words])
     (line,) = capsys.readouterr().err.splitlines()
     return line
-
-
-def test_the_old_paths_lead_to_the_bundled_files():
-    old = {path.stem: path.read_text() for path in ROOT.glob("mpi_scripts/papers/*.yaml")}
-    assert old == {name: path.read_text() for name, path in papers.FILES.items()}
-    assert len(old) == 7
 
 
 def test_a_file_of_the_user_hides_a_name_but_a_folder_does_not():
@@ -74,7 +66,7 @@ def test_the_miniature_continues_a_folder_that_has_only_the_first_paper():
 
 @pytest.mark.parametrize("name", sorted(papers.FILES.keys() - {"five_minutes"}))
 def test_the_learning_rates_surround_that_of_the_recipe_at_every_scale(name):
-    experiment = experiment_file.load(papers.FILES[name], print)
+    experiment = experiment_file.load(papers.FILES[name])
     config = run_specs(experiment)[0].config()
     recipe = import_module(f"hvd_gossip.tasks.{config.task.replace('acoustic', 'kaldi')}").RECIPE
     for n in experiment.scales:
@@ -96,7 +88,7 @@ def test_the_learning_rates_surround_that_of_the_recipe_at_every_scale(name):
 def test_a_full_experiment_asks_each_launcher_for_gpus_and_cores(name, launcher, expected, monkeypatch, capsys):
     monkeypatch.setattr("hvd_gossip.cli.launch.mpirun_version", lambda environment: "Open MPI")
     monkeypatch.setenv("SLURM_PMIX_FENCE", "ring")
-    experiment = experiment_file.load(papers.FILES[name], print)
+    experiment = experiment_file.load(papers.FILES[name])
     words = shlex.split(experiment.launch.format(n=experiment.scales[0], options=""))
     main(["launch", "--dry_run", "--launcher", launcher, *words[2:]])
     shown = capsys.readouterr().out.split()
@@ -114,26 +106,10 @@ def add_run(folder):
     (folder / "run/config.yaml").touch()
 
 
-def test_a_folder_that_was_begun_without_gpus_resumes_as_it_began():
-    path = papers.FILES["dbench_lstm"]
-    values = yaml.safe_load(path.read_text())
-    folder = begin(values | {"launch": OLD_LAUNCH})
-    assert experiment_file.read(path).launch == values["launch"]
-    add_run(folder)
-    with pytest.warns(UserWarning, match="may train on CPUs. To request them, set launch: .*--gpus_per_rank 1"):
-        experiment = experiment_file.read(path)
-    experiment_file.check_folder(experiment, folder)
-    assert experiment.launch == OLD_LAUNCH
-    # The advice of the warning.
-    copy = folder / "experiment.yaml"
-    copy.write_text(copy.read_text().replace(OLD_LAUNCH, values["launch"]))
-    assert "cuda" in command(experiment_file.read(path), run_specs(experiment)[0])
-
-
 def test_only_the_resources_of_launch_may_change_once_a_run_has_started():
     values = yaml.safe_load(papers.FILES["dbench_lstm"].read_text())
     folder = begin(values | {"launch": OLD_LAUNCH})
-    experiment = experiment_file.load(papers.FILES["dbench_lstm"], print)
+    experiment = experiment_file.load(papers.FILES["dbench_lstm"])
     other = dataclasses.replace(experiment, launch=experiment.launch.replace("node 6", "node 4"))
     experiment_file.check_folder(other, folder)
     add_run(folder)
@@ -182,17 +158,16 @@ def test_an_experiment_stops_if_the_launcher_refuses_its_smallest_scale(capsys):
     assert "4 runs failed" in capsys.readouterr().err
 
 
-def test_a_folder_that_was_begun_without_learning_rates_goes_on_without_them():
-    values = yaml.safe_load(papers.FILES["dbench_lstm"].read_text()) | {"seeds": [1, 2, 3]}
+def test_a_folder_of_another_version_of_an_experiment_is_resumed_by_its_copy():
+    values = yaml.safe_load(papers.FILES["dbench_lstm"].read_text()) | {"seeds": [1, 2, 3], "launch": OLD_LAUNCH}
     del values["learning_rates"], values["extend_rates"], values["options"]["lr"]
     folder = begin(values)
-    with pytest.warns(UserWarning, match="begun without learning_rates.*set another folder"):
-        experiment = experiment_file.read(ROOT / "mpi_scripts/papers/dbench_lstm.yaml")
+    add_run(folder)
+    with pytest.raises(ValueError, match="use: hvd-gossip dbench runs/dbench_lstm/experiment.yaml$"):
+        experiment_file.check_folder(experiment_file.read(papers.FILES["dbench_lstm"]), folder)
+    experiment = experiment_file.read(folder / "experiment.yaml")
     experiment_file.check_folder(experiment, folder)
+    assert experiment.launch == OLD_LAUNCH
     before = run_specs(experiment_file.read(Path("old.yaml")))
     assert [spec.folder for spec in run_specs(experiment)] == [spec.folder for spec in before]
     assert run_specs(experiment)[0].config().lr == before[0].config().lr
-    # Whoever has edited the file wants what it says.
-    Path("edited.yaml").write_text(papers.FILES["dbench_lstm"].read_text().replace("[1, 2, 4]", "[1, 2]"))
-    with pytest.raises(ValueError, match="use: hvd-gossip dbench runs/dbench_lstm/experiment.yaml$"):
-        experiment_file.check_folder(experiment_file.read(Path("edited.yaml")), folder)

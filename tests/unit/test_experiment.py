@@ -13,6 +13,7 @@ import yaml
 from hvd_gossip.dbench import execute, experiment_file
 from hvd_gossip.dbench.experiment import command, run_specs
 from hvd_gossip.dbench.tuning import best_learning_rates, current_specs
+from hvd_gossip.train import adaptive_graph
 
 pytestmark = pytest.mark.slow
 
@@ -431,7 +432,9 @@ def test_a_folder_of_an_earlier_release_keeps_its_criterion_its_epochs_and_its_a
     assert {(spec.learning_rate, spec.options["epochs"]) for spec in specs[2:]} == {(0.2, 5)}
     pretend(specs[2], done=1)
     (specs[2].folder / "config.yaml").write_text("{epochs: 5, graph: 'ada:k_min=2'}")
-    assert current_specs(begin(tmp_path, **changes)) == specs
+    resumed = current_specs(begin(tmp_path, **changes))
+    assert [spec.folder for spec in resumed] == [spec.folder for spec in specs]
+    assert not any(adaptive_graph.choose_rule(spec.config(), 4).is_fitted for spec in resumed)
 
 
 @pytest.mark.parametrize(("extend", "tried", "best"), [(0, 2, 0.2), (1, 3, 0.4), (5, 5, 0.8)])

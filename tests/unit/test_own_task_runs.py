@@ -412,7 +412,7 @@ def test_every_stored_run_is_exported_for_its_own_class(monkeypatch, capsys, run
     monkeypatch.chdir(shutil.copytree((RELEASED / run).parent, "stored"))
     run = Path(run).name
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*(old spelling|the data has changed)")
+        warnings.filterwarnings("ignore", ".*the data has changed")
         main(["export", run, "--out", "model.pt"])
     assert "merged: " in capsys.readouterr().out
     config = yaml.safe_load(Path(run, "config.yaml").read_text())

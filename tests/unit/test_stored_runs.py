@@ -24,12 +24,11 @@ from hvd_gossip.train.records import checkpoint, log, run_folder
 RELEASED = Path(__file__).parents[1] / "released"
 SMALL = ["simulate", "-n=4", "--task=small.py", "--epochs=3", "--progress=none"]
 OPTIONS = {
-    "rounded": "--graph random_ring --wire bf16 --optimizer.weight_decay 0.01 --rate.decay step --rate.factor 0.5 "
-    "--rate.base 0.01",
-    "adaptive": "--graph ada_feedback:target=0.001,of=consensus_distance --optimizer.name adam --probe_every 2",
-    "compressed": "--graph ring --algorithm every:h=4,of=choco",
+    "rounded": "--graph random_ring --compression bf16 --optimizer.weight_decay 0.01 --lr.decay step --lr.factor 0.5 "
+    "--lr.base 0.01",
+    "adaptive": "--graph ada_feedback:target=0.001,measure=consensus_distance --optimizer.name adam --probe_every 2",
+    "compressed": "--graph ring --algorithm periodic_gossip:period=4,base=choco",
 }
-pytestmark = pytest.mark.filterwarnings("ignore:.*old spelling")
 
 
 @pytest.fixture
@@ -61,6 +60,14 @@ def test_options_that_a_file_lacks_have_the_values_of_that_time():
     assert run_folder.read_config(RELEASED / "stored_0c97a42/dpsgd/config.yaml") == then | given
 
 
+def test_stored_spec_strings_are_read_in_todays_spelling():
+    old = {"algorithm": "every:h=4,of=(dasgd:tau=2,d=1)", "graph": "ada", "clock.link": ["between:latency=1"]}
+    options = config.stored(old)
+    assert options["algorithm"] == "periodic_gossip:period=4,base=(dasgd:period=2,delay=1)"
+    assert options["graph"] == "ada:k_min=2"
+    assert options["clock.link"] == ["inter_node:latency=1"]
+
+
 def test_options_that_were_stored_without_a_value_mean_what_they_did():
     options = config.stored({"lr.decay": None, "optimizer.nesterov": None})
     assert (options["lr.decay"], options["optimizer.nesterov"]) == ("none", False)
@@ -87,7 +94,7 @@ def test_stored_runs_are_reported(folder, accuracies):
 )
 def test_a_finished_experiment_stays_finished(enter, capsys, folder, file):
     enter(folder)
-    main(["dbench", file, "--dry-run"])
+    main(["dbench", file, "--dry_run"])
     assert capsys.readouterr().out == "# all runs are finished\n"
 
 
@@ -120,30 +127,6 @@ def test_runs_that_an_experiment_has_left_take_the_recipe_of_the_others(enter):
     assert {spec.config().fit_recipe for spec in run_specs(experiment_file.read(Path("experiment.yaml")))} == {None}
 
 
-def as_of_an_earlier_release(folder):
-    about = json.loads((folder / "about.json").read_text())
-    del about["default_algorithm"]
-    (folder / "about.json").write_text(json.dumps(about))
-
-
-def test_a_repeated_command_finds_the_run_of_the_previous_default_but_not_one_that_named_dpsgd(enter, capsys):
-    enter("stored_d3c5e6e")
-    command = ["simulate", "-n=2", "--task=small.py", "--epochs=1", "--data.fraction=0.1"]
-    old, new = (
-        Path("runs/simulated-small.py-exponential-dpsgd-n2-s1"),
-        Path("runs/simulated-small.py-adaptive_groups-n2-s1"),
-    )
-    main([*command, "--algorithm=dpsgd"])
-    main(command)
-    assert "gain" in log.read(new / "metrics.jsonl")[0]
-    shutil.rmtree(new)
-    as_of_an_earlier_release(old)
-    capsys.readouterr()
-    main(command)
-    assert f"{old}: 1 of 1 epochs are already done" in capsys.readouterr().out
-    assert not new.exists()
-
-
 def test_an_elastic_run_of_the_previous_default_keeps_it_in_its_next_part(enter):
     enter("stored_d3c5e6e")
     part = run_folder.choose_part(TrainConfig(task="characters", run="characters", elastic=True), 3)
@@ -169,10 +152,12 @@ def test_a_stored_run_keeps_its_recipe(enter):
 
 
 @pytest.mark.parametrize("run", OPTIONS)
-def test_a_simulation_goes_on_as_its_release_did(enter, run):
+@pytest.mark.parametrize("reads_config", [False, True])
+def test_a_simulation_goes_on_as_its_release_did(enter, run, reads_config):
     enter("small_0c97a42")
     *first, expected = log.read(Path(run, "metrics.jsonl"))
-    main([*SMALL, *OPTIONS[run].split(), f"--run={run}"])
+    options = [f"--config={run}/config.yaml"] if reads_config else OPTIONS[run].split()
+    main([*SMALL, *options, f"--run={run}"])
     *kept, last = log.read(Path(run, "metrics.jsonl"))
     assert kept == first
     assert last["seconds"] != expected["seconds"]

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import filecmp
 from pathlib import Path
 
-__all__ = ["FILES", "copy", "find", "is_bundled"]
+__all__ = ["FILES", "copy", "find"]
 
 FILES = {path.stem: path for path in sorted(Path(__file__).parent.glob("*.yaml"))}
 """The bundled experiments by name."""
@@ -27,11 +26,6 @@ def find(name: str) -> Path:
             f"{', '.join(FILES)}."
         )
     return path
-
-
-def is_bundled(path: Path) -> bool:
-    """Return whether a file is a bundled experiment, or an unchanged copy of one."""
-    return any(filecmp.cmp(path, bundled, shallow=False) for bundled in FILES.values())
 
 
 def copy(source: Path, target: Path) -> None:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
+from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.computation import store_channels_last
 from hvd_gossip.train.backends.stored_mean import OptimizerState, read_mean
@@ -168,7 +169,7 @@ def first_model(config: TrainConfig, task: Task) -> nn.Module:
     with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
         # The run has given them itself.
         warnings.simplefilter("ignore", UserWarning)
-        model, _ = model_of(config, task, torch.device("cpu"), is_stored=True)
+        model, _ = model_of(config, task, torch.device("cpu"), Conventions(seeds_user_code=False, fits_metric=False))
         if not all(parameter.requires_grad for parameter in model.parameters()):
             load(model, dataclasses.replace(config, keep_epochs=False), task)
     return store_channels_last(model) if config.channels_last else model

@@ -63,7 +63,8 @@ class SimulatedBackend(Backend):
         state = initial_model.load(self.model, config, self.task)
         obstacle = check_simulated_model(self.model, self._setup, self._device)
         # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
-        may_differ = bool(obstacle) and not (setup.predates_seeding or setup.algorithm.capabilities.averages_state)
+        may_skip_layers = bool(obstacle) and setup.conventions.expects_conditional_layers
+        may_differ = may_skip_layers and not setup.algorithm.capabilities.averages_state
         self.sim = Simulator(
             self.model,
             n,

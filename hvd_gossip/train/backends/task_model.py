@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
 from hvd_gossip.tasks import ACCURACY, Metric, Task, is_user_task
@@ -51,7 +52,7 @@ def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
         ValueError: model, samples, loss and metric of a task file do not fit each other.
     """
     config = setup.config
-    model, task = model_of(config, setup.task, device, is_stored=setup.predates_seeding)
+    model, task = model_of(config, setup.task, device, setup.conventions)
     tables = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
     if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
@@ -80,14 +81,11 @@ def new_model(config: TrainConfig, task: Task, seeds_python: bool) -> nn.Module:
     return model
 
 
-def model_of(config: TrainConfig, task: Task, device: torch.device, is_stored: bool = False) -> tuple[nn.Module, Task]:
-    """Return a model whose lazy modules have their parameters, and the task with a metric that fits it.
-
-    With `is_stored`, the run was begun by release 0.5.0 or earlier, and keeps its random numbers and its metric.
-    """
-    model = new_model(config, task, seeds_python=not is_stored).to(device)
+def model_of(config: TrainConfig, task: Task, device: torch.device, conventions: Conventions) -> tuple[nn.Module, Task]:
+    """Return a model whose lazy modules have their parameters, and the task with a metric that fits it."""
+    model = new_model(config, task, seeds_python=conventions.seeds_user_code).to(device)
     if is_user_task(config.task):
-        task = try_evaluation(model, task, device, title_of(config), fits_metric=not is_stored)
+        task = try_evaluation(model, task, device, title_of(config), fits_metric=conventions.fits_metric)
         initialize_lazy_modules(model, task, device, config)
     return model, task
 
@@ -236,8 +234,8 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
         )
     if smallest > 1:
         return smallest
-    # A conditional layer may run later. Stored runs must keep their batches, though.
-    may_run_later = len(values) < len(norms) and not setup.predates_seeding
+    # A conditional layer may run later.
+    may_run_later = len(values) < len(norms) and setup.conventions.expects_conditional_layers
     is_doubtful = may_run_later or any(size == 1 and norm.track_running_stats for norm, size in values.items())
     return min(2, setup.config.data.batch_size or 1) if is_doubtful else 1
 
@@ -312,7 +310,7 @@ def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> 
     batch = first_test_batch(task, device)
     with kept_random_state(device), warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        new, _ = model_of(setup.config, task, device, setup.predates_seeding)
+        new, _ = model_of(setup.config, task, device, setup.conventions)
     try:
         new.load_state_dict(model.state_dict())
     except RuntimeError as error:

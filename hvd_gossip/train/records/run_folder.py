@@ -24,6 +24,7 @@ from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
 from hvd_gossip.comm.runtime import job, mpi as MPI
 from hvd_gossip.membership import link
+from hvd_gossip.migrations.runs import Conventions, conventions_of
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
@@ -42,11 +43,9 @@ __all__ = [
     "has_begun",
     "lock",
     "parts_of",
-    "predates_adaptive_groups",
-    "predates_task_files",
-    "predates_text_formats",
     "read_about",
     "read_config",
+    "read_conventions",
     "read_options",
     "save_about",
     "write_about",
@@ -186,19 +185,9 @@ def read_options(folder: Path) -> TrainConfig:
     return dataclasses.replace(known(TrainConfig(), values), run=str(folder))
 
 
-def predates_task_files(folder: Path) -> bool:
-    """Return whether a folder holds a run of a release that did not record the checksums of a task file."""
-    return (folder / ABOUT).exists() and "files" not in read_about(folder)["task"]
-
-
-def predates_adaptive_groups(folder: Path) -> bool:
-    """Return whether a folder holds a run of a release whose default algorithm was dpsgd."""
-    return (folder / ABOUT).exists() and "default_algorithm" not in read_about(folder)
-
-
-def predates_text_formats(folder: Path) -> bool:
-    """Return whether a folder holds a run of a release that read text files verbatim, without formats or splits."""
-    return (folder / ABOUT).exists() and "digest" not in read_about(folder)["task"]
+def read_conventions(folder: Path) -> Conventions:
+    """Return the conventions of the run in a folder, or those of a new run."""
+    return conventions_of(read_about(folder)) if (folder / ABOUT).exists() else Conventions()
 
 
 def parts_of(first: Path) -> list[Path]:

@@ -15,6 +15,7 @@ from platform import machine
 import pytest
 from harness import ROOT, SMALL
 
+from hvd_gossip.dbench import papers
 from hvd_gossip.utils.version import COMMIT_FILE, RELEASE
 
 TRAIN = (sys.executable, "-m", "hvd_gossip", "train", *SMALL, "--epochs", "1")
@@ -47,8 +48,8 @@ def test_the_sdist_has_what_the_readme_names_and_its_wheel_knows_its_version(tmp
     needed = [*named, "mpi_scripts/horovod-toolchain.cmake", "tests/jobs/conftest.py"]
     assert [name for name in needed if not (sources / name).exists()] == []
     installed = build("wheel", sources)
-    for paper in (ROOT / "mpi_scripts/papers").glob("*.yaml"):
-        assert (sources / "mpi_scripts/papers" / paper.name).read_text() == paper.read_text()
+    assert papers.FILES
+    for paper in papers.FILES.values():
         assert (installed / "hvd_gossip/dbench/papers" / paper.name).read_text() == paper.read_text()
     (package,) = importlib.metadata.distributions(path=[str(installed)])
     assert package.version == f"{RELEASE}.post20261224183000+g502d5da"

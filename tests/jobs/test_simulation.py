@@ -223,7 +223,7 @@ def test_an_experiment_of_simulations_is_run_interrupted_and_compared(cli, exper
 
 
 def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_path):
-    values = yaml.safe_load((ROOT / "mpi_scripts/papers/five_minutes.yaml").read_text())
+    values = yaml.safe_load((ROOT / "hvd_gossip/dbench/papers/five_minutes.yaml").read_text())
     values |= {"folder": str(tmp_path / "runs"), "scales": [12, 24], "seeds": [1]}
     values["options"]["epochs"] = 2
     values["options"]["data"]["fraction"] = 0.25

@@ -280,7 +280,7 @@ def test_an_elastic_script_goes_on_from_its_commit_without_a_node_that_dies(node
 @pytest.mark.exhaustive
 def test_an_experiment_of_the_paper_runs_in_a_larger_batch_job(submit, finish, tmp_path):
     """A smaller scale fills whole nodes, instead of being spread over all of the job's."""
-    values = yaml.safe_load((ROOT / "mpi_scripts/papers/dbench_resnet20.yaml").read_text())
+    values = yaml.safe_load((ROOT / "hvd_gossip/dbench/papers/dbench_resnet20.yaml").read_text())
     values |= {"folder": str(tmp_path / "runs"), "scales": [2], "seeds": [1]}
     del values["learning_rates"], values["extend_rates"]
     values["implementations"] = {"D_ring": values["implementations"]["D_ring"] | {"group_size": "node"}}

@@ -9,7 +9,7 @@ from statistics import mean
 import pytest
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.dbench import experiment_file, runs, tuning
+from hvd_gossip.dbench import experiment_file, papers, runs, tuning
 
 pytestmark = pytest.mark.slow
 
@@ -31,10 +31,10 @@ def dry_run(path, capsys):
     return [line.split() for line in capsys.readouterr().out.splitlines() if not line.startswith("#")]
 
 
-@pytest.mark.parametrize("name", sorted({path.stem for path in PAPERS.glob("*.yaml")} - {"five_minutes"}))
+@pytest.mark.parametrize("name", sorted(papers.FILES.keys() - {"five_minutes"}))
 def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    commands = dry_run(PAPERS / f"{name}.yaml", capsys)
+    commands = dry_run(papers.FILES[name], capsys)
     scales = [int(words[words.index("-n") + 1]) for words in commands]
     assert (len(commands), max(scales)) == FULL_SIZE[name]
     assert not list(tmp_path.iterdir())

@@ -1,1 +1,0 @@
-../../hvd_gossip/dbench/papers/dbench_densenet100.yaml

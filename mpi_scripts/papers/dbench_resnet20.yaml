@@ -1,1 +1,0 @@
-../../hvd_gossip/dbench/papers/dbench_resnet20.yaml

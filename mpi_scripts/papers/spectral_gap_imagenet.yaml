@@ -1,1 +1,0 @@
-../../hvd_gossip/dbench/papers/spectral_gap_imagenet.yaml

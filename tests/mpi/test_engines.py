@@ -36,16 +36,15 @@ def test_the_mean_builds_nothing_of_gossip(monkeypatch):
     assert script.optimizer.gossip.step_count == 3
 
 
-def test_the_mean_keeps_the_released_attributes_and_keys():
+def test_the_mean_has_a_mixer_for_its_traffic_and_saves_nothing_of_gossip():
     script = Script()
-    values = script.train(range(2))
+    script.train(range(2))
     runner = script.optimizer.gossip
     assert (runner.mixer.size, runner.mixer.schedule.n) == (hvd.size(), hvd.size())
     assert runner.mixer.traffic.bytes == runner.traffic.bytes
-    assert (runner.transport, runner.pending.count, runner.may_delay) == ("mpi", 0, False)
+    assert runner.transport == "mpi"
     assert runner.kept_weights.names == set()
-    torch.testing.assert_close(runner.buffers[0].sum(), values.sum())
-    keys = {"step_count", "epoch", "algorithm", "method", "graph"} | ({"feedback"} if hvd.size() > 1 else set())
+    keys = {"step_count", "epoch", "algorithm", "method", "graph"}
     assert script.optimizer.state_dict()["hvd_gossip"].keys() == keys
     assert torch.equal(script.train(range(2, 4), clip), continued_with_clipping())
 

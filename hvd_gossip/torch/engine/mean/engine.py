@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import MeanGradients
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.method_choice import ConstantFeedback, needs_exact_means
 from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
 from hvd_gossip.comm.mixers.base import check_schedule
@@ -25,7 +25,6 @@ from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
 from hvd_gossip.torch.engine.gradient_warnings import EDITED, USED_AS_OWN
 from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
 from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
-from hvd_gossip.torch.engine.mean.released import ReleasedAttributes, released_entries
 from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profile_range
@@ -35,7 +34,7 @@ __all__ = ["MeanEngine"]
 logger = get_logger(__name__)
 
 
-class MeanEngine(Engine, ReleasedAttributes):
+class MeanEngine(Engine):
     """Lets all ranks update with the same gradient. Only the optimizer writes the parameters.
 
     Attributes:
@@ -111,6 +110,11 @@ class MeanEngine(Engine, ReleasedAttributes):
     def set_schedule(self, schedule: Schedule) -> None:
         """Only check the schedule, since a method with a graph has another engine."""
         check_schedule(self._world, schedule)
+
+    @property
+    def is_fallback(self) -> bool:
+        """Whether gossip averages gradients, because it has no tested rule for the optimizer."""
+        return isinstance(self._method, Fallback)
 
     def describe(self) -> str:
         if self.is_fallback:
@@ -260,7 +264,7 @@ class MeanEngine(Engine, ReleasedAttributes):
         return common_step_count(self._world.allgather(loaded), self._method)
 
     def state_dict(self) -> dict[str, Any]:
-        entries = released_entries(self._world, may_gossip=bool(self._mixers.default))
+        entries = {"algorithm": None}
         state = self.agreement.reducer.state_dict() if self.agreement else self._loaded
         return {**entries, "mean_gradients": state} if state else entries
 

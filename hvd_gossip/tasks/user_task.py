@@ -10,7 +10,6 @@ import pickle
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from numbers import Real
-from operator import is_not
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
@@ -65,11 +64,10 @@ def load(name: str, folder: str | None = None) -> Task:
     for part in parts:
         with explained(f"task {name}, {SETS[part]}"):
             check_dataset(getattr(task, part))
-    is_stacked = expects_stacked_tuples(task)
     sets: dict[str, Any] = {}
     for part in parts:
         title = f"task {name}, {SETS[part]}"
-        sets[part] = UserSamples(Origin(path, folder, part), title, (getattr(task, part), task.collate_fn), is_stacked)
+        sets[part] = UserSamples(Origin(path, folder, part), title, (getattr(task, part), task.collate_fn))
         targets = check_first_batch(sets[part], title)
         if part == "test" and is_dict_batch(targets) and task.test_batch_size is None:
             # The logits of a language model for 128 sequences would fill a GPU.
@@ -94,32 +92,6 @@ def check_first_batch(samples: UserSamples, title: str) -> Any:
             "targets or entries, must be a tensor or a list with one row per sample."
         )
     return targets
-
-
-def stack_tuples(batch: tuple[Any, Any]) -> tuple[Any, Any]:
-    """Return a batch whose tuples and lists of equally shaped tensors are single tensors, `[samples, items, …]`."""
-
-    def stack(part: Any) -> Any:
-        are_tensors = type(part) in (tuple, list) and all(isinstance(item, Tensor) for item in part)
-        return torch.stack(part, dim=1) if are_tensors and len({item.shape for item in part}) == 1 else part
-
-    return stack(batch[0]), stack(batch[1])
-
-
-def expects_stacked_tuples(task: Task) -> bool:
-    """Return whether a task only works with `stack_tuples`, which is how releases up to 0.5.0 joined such samples."""
-
-    def works(inputs: Any, targets: Any) -> bool:
-        with contextlib.suppress(Exception):
-            task.loss(task.models[task.model]().eval()(inputs), targets)
-            return True
-        return False
-
-    with contextlib.suppress(Exception), torch.no_grad(), same_random_numbers():
-        batch = fetch(task.test, first_indices(task.test), task.collate_fn)
-        stacked = stack_tuples(batch)
-        return task.collate_fn is None and any(map(is_not, batch, stacked)) and not works(*batch) and works(*stacked)
-    return False
 
 
 def may_draw_numbers(samples: Any) -> bool:
@@ -267,17 +239,15 @@ class UserSamples:
         origin: of the dataset.
         title: its name in messages.
         parts: the dataset and the task's `collate_fn`, or None to let the task file make them again.
-        is_stacked: whether batches go through `stack_tuples`.
     """
 
-    def __init__(self, origin: Origin, title: str, parts: tuple[Any, Collate | None] | None, is_stacked: bool) -> None:
+    def __init__(self, origin: Origin, title: str, parts: tuple[Any, Collate | None] | None) -> None:
         if parts is None:
             task = origin.rebuild()
             parts = (getattr(task, origin.part), task.collate_fn)
         self._dataset, self._collate_fn = parts
         self._origin = origin
         self._title = title
-        self._is_stacked = is_stacked
         self.is_in_tensors = type(self._dataset) is TensorDataset and self._collate_fn is None
 
     def __len__(self) -> int:
@@ -285,13 +255,12 @@ class UserSamples:
 
     def __getitems__(self, indices: list[int]) -> tuple[Any, Any]:
         with explained(self._title):
-            batch = fetch(self._dataset, indices, self._collate_fn)
-        return stack_tuples(batch) if self._is_stacked else batch
+            return fetch(self._dataset, indices, self._collate_fn)
 
     def fetch_augmented(
         self, indices: list[int], augment: Augment | None, generator: torch.Generator
     ) -> tuple[Any, Any]:
-        if self._collate_fn is None and not self._is_stacked:
+        if self._collate_fn is None:
             with explained(self._title):
                 return fetch_augmented(self._dataset, indices, augment, generator)
         inputs, targets = self.__getitems__(indices)
@@ -307,7 +276,7 @@ class UserSamples:
     def __reduce__(self) -> tuple[Any, ...]:
         # Lambdas and open files are common in datasets, because torch forks its workers; beside MPI we cannot.
         parts = (self._dataset, self._collate_fn)
-        return UserSamples, (self._origin, self._title, parts if can_pickle(parts) else None, self._is_stacked)
+        return UserSamples, (self._origin, self._title, parts if can_pickle(parts) else None)
 
 
 class TrialPickler(pickle.Pickler):

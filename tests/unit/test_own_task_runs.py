@@ -93,7 +93,6 @@ FORMS = {
     "whole dict": ("data = [dict(x=a, labels=b) for a, b in data]", "batch", "return dict(logits=linear(batch['x']))"),
     "dict as input": ("data = [(dict(x=a, y=a), b) for a, b in data]", "x, y", "return linear((x + y) / 2)"),
     "tuple as input": ("data = [((a, a), b) for a, b in data]", "x", "a, b = x; return linear((a + b) / 2)"),
-    "tuple of release 0.5.0": ("data = [((a, a), b) for a, b in data]", "x", "return linear(x.mean(1))"),
     "longer tuple": ("data = TensorDataset(x, x, y)", "a, b", "return linear((a + b) / 2)"),
     "jagged": (
         "options['collate_fn'] = lambda rows: (torch.nested.nested_tensor([a.expand(1 + int(b), 2) for a, b in rows], "

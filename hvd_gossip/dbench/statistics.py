@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.stats
 
-__all__ = ["CONFIDENCE", "POWER", "ROUNDING", "Interval", "correlation", "holm", "mean", "tau"]
+__all__ = ["CONFIDENCE", "POWER", "ROUNDING", "Interval", "correlation", "mean", "tau"]
 
 CONFIDENCE = 0.95
 POWER = 0.8
@@ -134,26 +134,6 @@ def tau(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     pairs = np.sqrt(np.square(signs[0]).sum(axis=-1) * np.square(signs[1]).sum(axis=-1))
     with np.errstate(invalid="ignore"):
         return np.divide((signs[0] * signs[1]).sum(axis=-1), pairs)
-
-
-def holm(values: Sequence[float]) -> list[float]:
-    """Return probabilities corrected by Holm's method for m comparisons.
-
-    The i-th smallest is multiplied by m - i + 1, and is at least as large as the one before it.
-
-    Args:
-        values: the probability of each comparison.
-
-    Example:
-        >>> holm([0.01, 0.04, 0.03])
-        [0.03, 0.06, 0.06]
-    """
-    order = np.argsort(values, kind="stable")
-    corrected, largest = [0.0] * len(values), 0.0
-    for rank, index in enumerate(order):
-        largest = max(largest, min(1.0, (len(values) - rank) * values[index]))
-        corrected[index] = largest
-    return corrected
 
 
 def as_vector(values: Sequence[float]) -> np.ndarray:

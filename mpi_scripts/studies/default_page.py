@@ -76,7 +76,7 @@ def loss_rows(pairs: Pairs, method: str) -> Table:
     found = paired(logarithms)
     rows = []
     for title, (ours, theirs) in pairs.items():
-        percent = interval_text(Interval(*100 * np.expm1(found[title].test.interval)))
+        percent = interval_text(Interval(*100 * np.expm1(found[title].interval)))
         loss = f"loss {np.mean(column(theirs, 'loss')):.3f}"
         rows.append([method, *description(title, ours), loss, f"{percent} %", part_of_bytes(ours, theirs)])
     return rows

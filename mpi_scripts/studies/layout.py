@@ -5,13 +5,13 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
+import scipy.stats
 from results import Row, number
 
-from hvd_gossip.dbench.differences import Difference, differences
-from hvd_gossip.dbench.statistics import Interval
+from hvd_gossip.dbench.statistics import CONFIDENCE, Interval
 from hvd_gossip.utils import plotting
 
 Key = TypeVar("Key")
@@ -21,6 +21,13 @@ Cells = dict[tuple[str, int], list[Row]]
 """The rows of all seeds by implementation and scale."""
 
 
+class Difference(NamedTuple):
+    """The mean difference between runs of the same seed, and whether it is significant after Holm's correction."""
+
+    interval: Interval
+    significant: bool
+
+
 def accuracies(rows: list[Row]) -> list[float]:
     """Return the accuracy of each seed; a run that has diverged gets nothing right."""
     return [number(row, "accuracy", 0.0) for row in rows]
@@ -28,8 +35,34 @@ def accuracies(rows: list[Row]) -> list[float]:
 
 def paired(pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:
     """Return the differences of one table, which Holm's method corrects together; values are in the order of seeds."""
-    found = differences([(dict(enumerate(one)), dict(enumerate(other))) for one, other in pairs.values()])
-    return dict(zip(pairs, found, strict=True))
+    tests = {key: scipy.stats.ttest_rel(one, other) for key, (one, other) in pairs.items()}
+    # Without any spread between the seeds, there is nothing to measure chance by.
+    chances = [float(test.pvalue) if np.isfinite(test.statistic) else 1.0 for test in tests.values()]
+    found = {}
+    for (key, test), chance in zip(tests.items(), holm(chances), strict=True):
+        low, high = map(float, test.confidence_interval(CONFIDENCE))
+        found[key] = Difference(Interval((low + high) / 2, low, high), chance < 1 - CONFIDENCE)
+    return found
+
+
+def holm(values: Sequence[float]) -> list[float]:
+    """Return probabilities corrected by Holm's method for m comparisons.
+
+    The i-th smallest is multiplied by m - i + 1, and is at least as large as the one before it.
+
+    Args:
+        values: the probability of each comparison.
+
+    Example:
+        >>> holm([0.01, 0.04, 0.03])
+        [0.03, 0.06, 0.06]
+    """
+    order = np.argsort(values, kind="stable")
+    corrected, largest = [0.0] * len(values), 0.0
+    for rank, index in enumerate(order):
+        largest = max(largest, min(1.0, (len(values) - rank) * values[index]))
+        corrected[index] = largest
+    return corrected
 
 
 def interval_text(interval: Interval, form: str = "+.1f") -> str:
@@ -56,12 +89,12 @@ def signed(value: float, form: str) -> str:
 
 def difference_text(difference: Difference) -> str:
     """Return a difference in points, bold if it is more than chance."""
-    return emphasized(margin_text(difference.test.interval), difference.significant)
+    return emphasized(margin_text(difference.interval), difference.significant)
 
 
 def ratio_text(difference: Difference) -> str:
     """Return the ratio that a difference of logarithms stands for, bold if it is more than chance."""
-    ratio = Interval(*np.exp(difference.test.interval))
+    ratio = Interval(*np.exp(difference.interval))
     return emphasized(interval_text(ratio, ".2f" if ratio.estimate < 3 else ".1f"), difference.significant)
 
 

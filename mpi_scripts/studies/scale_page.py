@@ -7,11 +7,10 @@ from typing import Any
 
 import numpy as np
 from designs import FASHION_LEVELS, GOSSIP, GRAPHS, as_gossip, at_rate_of, fashion_search
-from layout import Cells, Table, accuracies, difference_text, draw_intervals, log_ticks, margin_text, paired
+from layout import Cells, Difference, Table, accuracies, difference_text, draw_intervals, log_ticks, margin_text, paired
 from results import Results, number
 
 from hvd_gossip.dbench import statistics
-from hvd_gossip.dbench.differences import Difference
 from hvd_gossip.utils import plotting
 
 SCALES = sorted(FASHION_LEVELS)
@@ -114,7 +113,7 @@ def pictures(folder: Path) -> dict[str, Any]:
     for index, name in enumerate(COMPARED):
         # Side by side, or the bars would cover each other.
         places = [n * 1.05 ** (index - 4) for n in SCALES]
-        draw_intervals(by_scale, index, name, places, [found[name, n].test.interval for n in SCALES])
+        draw_intervals(by_scale, index, name, places, [found[name, n].interval for n in SCALES])
         for axis, column in zip(others, ("neighbors", "gini"), strict=True):
             values = [number(row, column) for row in tuned[name, most]]
             plotting.draw_curve(

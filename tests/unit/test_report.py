@@ -286,8 +286,7 @@ def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     (row,) = rows(tmp_path / "significance.csv")
     assert float(row["difference"]) == pytest.approx(-11)
     # The variances are 8 and 2. Each counts as at least their mean, which has two degrees of freedom.
-    for column in ("low", "paired interval, low", "Welch's interval, low"):
-        assert float(row[column]) == pytest.approx(-11 - 4.3027 * 6.5**0.5, abs=1e-3)
+    assert float(row["low"]) == pytest.approx(-11 - 4.3027 * 6.5**0.5, abs=1e-3)
     assert "92.00 (2.83)" in check_page(tmp_path)
     lines = (tmp_path / "results.tex").read_text().splitlines()
     assert lines[2].startswith(r"implementation & seeds & final accuracy (\%) & difference")

@@ -8,7 +8,7 @@ import scipy.stats
 from hypothesis import given, strategies as st
 
 from hvd_gossip.dbench.ranking import concordance, ranks
-from hvd_gossip.dbench.statistics import correlation, holm, mean, tau
+from hvd_gossip.dbench.statistics import correlation, mean, tau
 
 pytestmark = pytest.mark.slow
 
@@ -49,14 +49,6 @@ def test_pairs_of_unlike_length_are_refused():
         correlation([1, 2], [1, 2, 3])
     with pytest.raises(ValueError, match="Expected a non-empty one-dimensional array"):
         mean([])
-
-
-@given(st.lists(st.floats(0, 1), min_size=1, max_size=10))
-def test_holm_corrects_upwards_and_keeps_the_order(values):
-    found = holm(values)
-    assert all(p <= q <= 1 for p, q in zip(values, found, strict=True))
-    assert all(found[i] <= found[j] for i in range(len(values)) for j in range(len(values)) if values[i] < values[j])
-    assert min(found) == min(1.0, len(values) * min(values))
 
 
 def test_ranks_of_planted_dispersions():

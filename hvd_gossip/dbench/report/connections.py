@@ -197,12 +197,10 @@ def plot_epochs(data: ReportData) -> Panel:
             values = np.array(correlations(data.groups_at(n), when == "after"))
             present = np.flatnonzero(np.isfinite(values))
             draw_curve(axis, number, f"{when} averaging", present + 1, values[present], marker="o")
-            # The empty columns had an interval in earlier releases.
             rows += [
-                {"n": n, "epoch": index + 1, "dispersion": f"{when} averaging", "tau": float(values[index]),
-                 "low": None, "high": None}
+                {"n": n, "epoch": index + 1, "dispersion": f"{when} averaging", "tau": float(values[index])}
                 for index in present.tolist()
-            ]  # fmt: skip
+            ]
         axis.axhline(0, color="0.4", linewidth=0.8)
         axis.set(title=f"n = {n:,}", ylim=(-1.05, 1.05))
         whole_ticks(axis)

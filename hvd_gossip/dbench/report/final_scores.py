@@ -214,11 +214,6 @@ def number_row(comparison: Comparison) -> dict[str, object]:
         "visible from": difference.detectable,
         "test": "paired" if difference.is_paired else "unpaired",
         "margin": margin,
-        # Scripts read these four columns, which had two intervals in earlier releases.
-        "paired interval, low": low,
-        "paired interval, high": high,
-        "Welch's interval, low": low,
-        "Welch's interval, high": high,
         "low": low,
         "high": high,
         "baseline": reference.implementation,

@@ -1,11 +1,11 @@
-"""The keys that earlier releases gave to the `state_dict()` of a distributed optimizer and of the simulator."""
+"""The states that earlier releases saved of a distributed optimizer, a rank and the simulator."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import Any
 
-__all__ = ["upgrade_counters", "upgrade_fields"]
+__all__ = ["has_narrow_layout", "unnamed_parameters", "upgrade_counters", "upgrade_exchanges", "upgrade_fields"]
 
 COUNTERS = {"round": "step_count"}
 FIELDS = {
@@ -25,6 +25,31 @@ OUTER_FIELDS = {"outer", "momentum", "pending_average"}
 def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of a runner with today's keys."""
     return {COUNTERS.get(key, key): value for key, value in state.items()}
+
+
+def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state of simulated exchanges with today's keys. Those without "saved_bytes" could not compress."""
+    return {"saved_bytes": 0, **state}
+
+
+def has_narrow_layout(state: Mapping[str, Any]) -> bool:
+    """Return whether a runner's state is from the time when 16-bit parameters were averaged without float32 copies."""
+    return bool(state.get("algorithm")) and "copies" not in state
+
+
+def unnamed_parameters(saved: Mapping[str, Any], recorded: list[str] | None) -> dict[str, Any] | None:
+    """Return the shapes of a rank's parameters by name, which checkpoint formats 1 and 2 do not tell from buffers.
+
+    Args:
+        saved: The rank's model and optimizer states.
+        recorded: The parameter names that the run recorded elsewhere, if any.
+    """
+    count = sum(len(group["params"]) for group in saved["optimizer"]["param_groups"])
+    statistics = ("running_mean", "running_var", "num_batches_tracked")
+    names = recorded or [name for name in saved["model"] if not name.endswith(statistics)]
+    if len(names) != count or not set(names) <= saved["model"].keys():
+        return None
+    return {name: saved["model"][name].shape for name in names}
 
 
 def upgrade_fields(packed: Any, fields: Collection[str]) -> Any:

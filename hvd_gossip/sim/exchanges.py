@@ -19,6 +19,7 @@ from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.protocol import Agent, Stage, Wish
 from hvd_gossip.graphs.analysis.machine import Machine
+from hvd_gossip.migrations.states import upgrade_exchanges
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, drop_non_finite, from_sent, sent_bytes, to_sent
 from hvd_gossip.mixing.traffic import Traffic
@@ -343,6 +344,7 @@ class Exchanges:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
+        state = upgrade_exchanges(state)
         for agent, saved in zip(self.agents, state["agents"], strict=True):
             stage, wish, wishes, offers, agent.asked, agent.exchanges = saved
             agent.stage, agent.wish = Stage(stage), Wish(*wish)
@@ -350,8 +352,7 @@ class Exchanges:
         self.rounds = [deque((t, epoch) for t, epoch in rounds) for rounds in state["rounds"]]
         for name in SAVED:
             setattr(self, name, copy.deepcopy(state[name]))
-        # Releases that did not store this could not compress.
-        self._saved_bytes = state.get("saved_bytes", 0)
+        self._saved_bytes = state["saved_bytes"]
         self._count_sent(sum(self.changes))
         self._links.load_state_dict(state["links"])
 

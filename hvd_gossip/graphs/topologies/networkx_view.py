@@ -62,7 +62,7 @@ class NetworkxView(Topology):
 
     @property
     def edges(self) -> Any:
-        """Those of the networkx graph; of other topologies this is an old spelling of `edge_key`."""
+        """The edges of the networkx graph."""
         return self._graph.edges
 
     def __getattr__(self, name: str) -> Any:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
+from hvd_gossip.migrations.states import unnamed_parameters
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
 from hvd_gossip.sim.saved_replicas import saved_replicas
@@ -129,19 +130,9 @@ def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes) 
 
 def part_of_rank(saved: Mapping[str, Any], place: Path) -> Part:
     """Return what a rank has saved."""
-    parameters = saved.get("parameters") or unnamed_parameters(saved, place)
+    parameters = saved.get("parameters") or unnamed_parameters(saved, recorded_names(place))
     attributes = saved.get("attributes", {})
     return Part(iter([saved["model"]]), [saved["optimizer"]], parameters, attributes, [saved["augmentation"]])
-
-
-def unnamed_parameters(saved: Mapping[str, Any], place: Path) -> Shapes | None:
-    """Return the parameters of a rank in formats 1 and 2, where the `state_dict` does not tell them from buffers."""
-    count = sum(len(group["params"]) for group in saved["optimizer"]["param_groups"])
-    statistics = ("running_mean", "running_var", "num_batches_tracked")
-    names = recorded_names(place) or [name for name in saved["model"] if not name.endswith(statistics)]
-    if len(names) != count or not set(names) <= saved["model"].keys():
-        return None
-    return {name: saved["model"][name].shape for name in names}
 
 
 def recorded_names(place: Path) -> list[str] | None:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
+from hvd_gossip.migrations.states import has_narrow_layout
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.wide_parameters import WideParameters, is_narrow
 from hvd_gossip.torch.engine.loaded_state import Places, places_of
@@ -97,8 +98,7 @@ class ParameterBuffers:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load these entries. The float32 copies of 16-bit parameters wait for `restore_copies`."""
         self._loaded_copies = state.get("copies", [])
-        if state.get("algorithm") and "copies" not in state and isinstance(self.flat, WideParameters):
-            # Earlier releases averaged 16-bit parameters as they are, and their states have that layout.
+        if has_narrow_layout(state) and isinstance(self.flat, WideParameters):
             self._may_widen = False
 
     def restore_copies(self) -> None:

@@ -17,7 +17,7 @@ PURPOSES = {
     "membership": "hosts of an elastic job",
     "metrics": "dispersion of replicas",
     "utils": "spec strings, files, plots",
-    "compat": "old spellings and formats",
+    "migrations": "files of earlier releases",
     "mixing": "W(t) x, flat buffers, kernels",
     "compression": "vectors as fewer bytes",
     "asynchronous": "protocol of AD-PSGD",

@@ -68,6 +68,9 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ("6e1bc32", "stale"),
         ("6e1bc32", "default"),
         ("6e1bc32", "adamw_delayed"),
+        ("a1960bc", "default"),
+        ("a1960bc", "fresh"),
+        ("a1960bc", "corrected"),
         pytest.param("675540c", "default", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "adamw_delayed", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "int4", marks=pytest.mark.exhaustive),
@@ -97,7 +100,27 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
         assert resumed[-1][entry] == pytest.approx(expected["resumed_last_record"][entry], abs=tolerance), entry
 
 
-@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32"])
+@pytest.mark.parametrize("name", ["clipped", "scaled_ada", "ada_adamw", "adamw_delayed"])
+def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(train, tmp_path, monkeypatch, name):
+    """Clipping and Adam now take allreduce's step sizes, so the steps after the checkpoint may differ."""
+    folder = shutil.copytree(ROOT / "tests/released/stored_a1960bc", tmp_path / "stored")
+    monkeypatch.chdir(folder)
+    expected = json.loads((folder / "expected.json").read_text())["runs"][name]
+    stored = records(folder / name)
+    options = (folder / name / "config.yaml").read_text()
+    job = train(4, *expected["options"].split(), "--run", name).check()
+    assert "2 of 6 epochs are already done, and" in job.out
+    assert (folder / name / "config.yaml").read_text() == options
+    resumed = records(folder / name)
+    assert resumed[:2] == stored
+    assert resumed[2]["train_loss"] < stored[-1]["train_loss"]
+    then = expected["resumed_last_record"]
+    for entry in ("epoch", "step", "lr"):
+        assert resumed[-1][entry] == pytest.approx(then[entry]), entry
+    assert resumed[-1]["loss"] < 1.05 * then["loss"]
+
+
+@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc"])
 def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
@@ -213,7 +236,7 @@ def test_the_hook_continues_4_bit_means_without_a_bound(torchrun):
     assert json.loads(job.out) == pytest.approx(expected, abs=0.002)
 
 
-@pytest.mark.parametrize(("commit", "tolerance"), [("9260c89", 0.01), ("675540c", 1e-4)])
+@pytest.mark.parametrize(("commit", "tolerance"), [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4)])
 def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path, commit, tolerance):
     stored = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((stored / "expected.json").read_text())["elastic"]
@@ -234,25 +257,36 @@ def test_an_elastic_job_continues_commits_of_format_2(cli, python, tmp_path):
     assert job.out.splitlines() == ["2.0 []", "5.0 [5, 6]"]
 
 
-BOUNDED = ROOT / "tests/released/stored_675540c"
-
-
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["script", "few_bits"])
 def test_a_script_continues_its_states_with_an_error_bound(run, name):
     check_stored_script(run, "675540c", [], 1e-4, name)
 
 
+def test_a_script_continues_the_4_bit_mean_of_release_0_6(run):
+    check_stored_script(run, "a1960bc", [], 1e-4)
+
+
+def test_a_script_continues_the_few_bit_gossip_of_release_0_6(run):
+    # Adam's step sizes may be corrected, but the first loss depends only on what was stored.
+    for found, then in zip(*check_stored_script(run, "a1960bc", [], 0.01, "few_bits"), strict=True):
+        assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
+
+
 def test_a_sharded_script_continues_4_bit_means_with_an_error_bound(run):
     check_sharded_script(run, "675540c", [], 1e-4)
 
 
-def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun):
-    expected = json.loads((BOUNDED / "expected.json").read_text())["hook"]
-    job = torchrun(2, BOUNDED / "hook.py", BOUNDED / "hook").check()
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc"])
+def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
+    folder = ROOT / f"tests/released/stored_{commit}"
+    expected = json.loads((folder / "expected.json").read_text())["hook"]
+    job = torchrun(2, folder / "hook.py", folder / "hook").check()
     assert json.loads(job.out) == pytest.approx(expected, abs=1e-4)
 
 
-def test_a_balanced_loader_continues_its_stored_epoch(run):
-    expected = json.loads((BOUNDED / "expected.json").read_text())["loader"]
-    assert json.loads(run(4, BOUNDED / "loader.py", BOUNDED / "loader").check().out) == expected
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc"])
+def test_a_balanced_loader_continues_its_stored_epoch(run, commit):
+    folder = ROOT / f"tests/released/stored_{commit}"
+    expected = json.loads((folder / "expected.json").read_text())["loader"]
+    assert json.loads(run(4, folder / "loader.py", folder / "loader").check().out) == expected

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -11,7 +11,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.utils.weak import WeakIdKeyDictionary
 
+from hvd_gossip.algorithms.method_choice import needs_exact_means
 from hvd_gossip.balance.monitor import REMEDIES, Obstacle, Remedy, StepMonitor, StepTimes
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.maxima import GroupMaxima
@@ -53,6 +56,9 @@ PIECE_LENGTH = 12 << 20
 Members = tuple[int, ...]
 """The parameters of a bucket, numbered in the order in which the hook has first seen them."""
 
+_exact_parameters = WeakIdKeyDictionary()
+"""The parameters for which L-BFGS has begun a step."""
+
 
 class VectorMean:
     """Takes the mean of one bucket in each step.
@@ -85,6 +91,7 @@ class Int4State:
     """The state of `int4_hook` and `register_fsdp_hook`. It may be created before the process group is.
 
     It can be saved with `state_dict`, or be pickled like PyTorch's `PowerSGDState`. A pickle omits the process group.
+    Parameters that L-BFGS trains get exact means, whatever `compression` is.
 
     Args:
         process_group: the ranks that average their gradients (default: all ranks).
@@ -116,6 +123,8 @@ class Int4State:
         self._loaded: Mapping[str, Any] | None = {}
         self._has_told = False
         self._is_payoff_due = False
+        self._has_met_lbfgs = False
+        watch_optimizers()
 
     @property
     def bytes_sent(self) -> int:
@@ -136,7 +145,7 @@ class Int4State:
             self._loaded = None
         if not accelerator.is_capturing(gradients):
             self._time_bucket(gradients, is_last)
-        if network.packed_depth is None or group.size == 1 or gradients.is_sparse:
+        if network.packed_depth is None or group.size == 1 or gradients.is_sparse or self._is_exact(parameters):
             sent = sparse_entries(gradients)[1] if gradients.is_sparse else gradients
             self._traffic.count_allreduce(sent, group.size)
             return group.start_mean(gradients)
@@ -147,6 +156,14 @@ class Int4State:
             )
         return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
 
+    def _is_exact(self, parameters: Sequence[object]) -> bool:
+        if not _exact_parameters or not any(parameter in _exact_parameters for parameter in tensors_of(parameters)):
+            return False
+        if dist.get_rank() == 0 and not self._has_met_lbfgs:
+            logger.info("the hook switches to exact means, since L-BFGS does not converge well with 4 bits")
+        self._has_met_lbfgs = True
+        return True
+
     def _time_bucket(self, gradients: Tensor, is_last: bool) -> None:
         if self._is_payoff_due:
             # Only before the first bucket of a step is the network idle.
@@ -155,7 +172,7 @@ class Int4State:
         if not gradients.is_sparse:
             self._payoff.note_bucket(gradients.numel())
         if is_last:
-            self._is_payoff_due = self._payoff.end_step()
+            self._is_payoff_due = self._payoff.end_step() and not self._has_met_lbfgs
             self._end_step(gradients)
 
     def _report_payoff(self, like: Tensor) -> None:
@@ -295,6 +312,18 @@ class Int4State:
             warn_user("A pickled Int4State has lost its process group. Set `state.process_group` before you use it.")
 
 
+@cache
+def watch_optimizers() -> None:
+    """Learn of L-BFGS before it evaluates its closure. A communication hook is not told about the optimizer."""
+    register_optimizer_step_pre_hook(note_step)
+
+
+def note_step(optimizer: Optimizer, *_: object) -> None:
+    if needs_exact_means(optimizer):
+        for group in optimizer.param_groups:
+            _exact_parameters.update(dict.fromkeys(group["params"]))
+
+
 def trial_allreduce(group: ScriptGroup, dtype: torch.dtype, values: Tensor) -> Callable[[], object]:
     """Return a function that averages a vector as PyTorch's hooks do."""
 
@@ -341,10 +370,14 @@ def is_replicated(parameter: object, group: dist.ProcessGroup | None) -> bool:
     return any(ranks <= set(dist.get_process_group_ranks(model.process_group)) for model in models)
 
 
+def tensors_of(parameters: Sequence[Any]) -> list[Tensor]:
+    """Return the parameters of a bucket, which FSDP passes as a module."""
+    return [p for entry in parameters for p in (entry.parameters() if isinstance(entry, Module) else [entry])]
+
+
 def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:
     """Return checksums of some parameters, or of this rank's shards of the parameters of some modules."""
-    tensors = [p for entry in parameters for p in (entry.parameters() if isinstance(entry, Module) else [entry])]
-    return tuple(checksum(local_tensor(p) if hasattr(p, "device_mesh") else p) for p in tensors)
+    return tuple(checksum(local_tensor(p) if hasattr(p, "device_mesh") else p) for p in tensors_of(parameters))
 
 
 def checksums_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> tuple[int, ...]:

@@ -5,7 +5,7 @@ from harness import SCRIPTS
 
 CHECKS = [
     ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow", "balanced", "buffers", "thread"),
-    ("resuming", "stored", "groups", "hsdp", "sam", "payoff", "peek", "mistakes"),
+    ("resuming", "stored", "groups", "hsdp", "sam", "lbfgs", "payoff", "peek", "mistakes"),
 ]
 
 
@@ -19,4 +19,5 @@ def test_the_hooks_train_as_ddp_does(torchrun, checks):
     else:
         assert job.err.count("16 bits would take about") == job.err.count("4 bits would take about") == 1
         assert "does not fit all ranks, so the scales are learned anew" in job.err
+        assert job.err.count("switches to exact means, since L-BFGS") == 1
         assert job.err.count("does not fit this model's buckets") == 2

@@ -85,3 +85,12 @@ def test_the_payoff_advises_a_change_only_if_it_is_due(is_packed, other, ending)
 def test_4_bits_are_not_advised_for_a_few_milliseconds():
     estimate = payoff.Estimate(2e7, is_packed=False, own=0.004, other=0.001)
     assert "narrow" not in payoff.describe(estimate, 0.001, 0.004, payoff.Advice("widen", "narrow"))
+
+
+def test_watching_for_lbfgs_does_not_break_a_compiled_step():
+    Int4State()
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], lr=1)
+    assert torch._dynamo.explain(lambda: optimizer.step())().graph_count == 1
+    assert weight.item() == -1

@@ -339,6 +339,33 @@ def check_sam():
     assert_trained_alike(train(Script(Int4State())), train(Script()))
 
 
+def check_lbfgs():
+    """L-BFGS gets the exact mean, and a model with another optimizer keeps its 4 bits."""
+
+    def train(script):
+        optimizer = torch.optim.LBFGS(script.model.parameters(), max_iter=2)
+
+        def closure():
+            optimizer.zero_grad()
+            loss = loss_of(script.model, 0)
+            loss.backward()
+            loss = loss.detach() / size
+            dist.all_reduce(loss)
+            return loss
+
+        for _ in range(3):
+            optimizer.step(closure)
+        return values_of(script.model)
+
+    quantized = Script(Int4State())
+    quantized.train(STEPS)
+    exact = Script(Int4State())
+    assert torch.equal(train(exact), train(Script()))
+    later = Script(Int4State())
+    later.train(STEPS)
+    assert torch.equal(values_of(later.model), values_of(quantized.model))
+
+
 def check_mistakes():
     group = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])][rank // 2]
     torch.manual_seed(rank)

@@ -140,14 +140,14 @@ def test_one_end_of_edges_follows_from_the_other(here):
     destinations, matrix = hvd.InferDestinationFromSourceRanks(below, construct_adjacency_matrix=True)
     assert destinations == above
     np.testing.assert_allclose(matrix, np.tri(here.size).T / np.arange(1, here.size + 1))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for _ in range(2):
-            assert (
-                hvd.neighbor_allgather(torch.tensor(here.rank), src_ranks=below[::-1], dst_ranks=above).tolist()
-                == below
-            )
-    assert len(caught) == (here.rank > 1)
+
+
+def test_neighbor_allgather_keeps_the_order_of_src_ranks(here):
+    others = [(here.rank - shift) % here.size for shift in range(1, here.size)]
+    own = torch.full((here.rank + 1,), here.rank)
+    for sources in (others, others[::-1]):
+        expected = [source for source in sources for _ in range(source + 1)]
+        assert hvd.neighbor_allgather(own, src_ranks=sources, dst_ranks=others).tolist() == expected
 
 
 def test_one_rank_may_ask_for_its_neighbors_alone(here):

@@ -166,14 +166,15 @@ def allgather(comm: Intracomm, tensor: Tensor) -> Tensor:
     return received
 
 
-def neighbor_allgather(graph: Distgraphcomm, tensor: Tensor) -> Tensor:
-    """Return the rows of all in-neighbors, one after the other."""
+def neighbor_allgather(graph: Distgraphcomm, tensor: Tensor, order: Sequence[int]) -> Tensor:
+    """Return the rows of all in-neighbors, whose ranks `order` lists, one after the other."""
     sources, destinations = graph.inoutedges
     own, lengths = np.array([len(tensor)], np.int64), np.zeros(len(sources), np.int64)
     stall.wait(graph.Ineighbor_allgather(own, [lengths, 1, MPI.INT64_T]).Test)
     received = tensor.new_empty((int(lengths.sum()), *tensor.shape[1:]))
     # No rank knows whether a collective could count the bytes of all others, but both ends of an edge know its own.
-    parts = zip(sources, received.split(lengths.tolist()), strict=True)
+    rows = dict(zip(sources, lengths.tolist(), strict=True))
+    parts = zip(order, received.split([rows[source] for source in order]), strict=True)
     requests = [graph.Irecv(space, source) for source, part in parts for space in pieces(part)]
     requests += [graph.Isend(piece, destination) for piece in pieces(tensor) for destination in destinations]
     stall.wait(lambda: MPI.Request.Testall(requests))

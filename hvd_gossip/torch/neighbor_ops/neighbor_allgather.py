@@ -31,7 +31,9 @@ def neighbor_allgather(
     enable_topo_check: bool = True,
     name: str | None = None,
 ) -> Tensor:
-    """Gather a tensor from the in-neighbors and concatenate the results along the first dimension, in rank order.
+    """Gather a tensor from the in-neighbors and concatenate the results along the first dimension.
+
+    The results are in the order of `src_ranks`, or in rank order if the neighbors come from a graph.
 
     Args:
         tensor: A tensor of any dtype. Only its first dimension may differ between ranks. A scalar counts as one row.
@@ -83,12 +85,12 @@ def _allgather(
         sent = torch.atleast_1d(contiguous_values(tensor)).to("cpu", copy=nonblocking)
         text, rank = f"neighbor_allgather of {describe_rows(tensor)}", context.world.rank
         if src_ranks is not None or dst_ranks is not None:
-            row = build_row(context, src_ranks, dst_ranks)
+            row, order = build_row(context, src_ranks, dst_ranks)
 
             def gather_once(channel: Channel) -> Tensor:
                 waiting_for = channel.waiting_for(row.sources.tolist(), "in neighbor_allgather")
                 with waiting_for, channel.graphs.of_row(row) as communicator:
-                    return exchanges.neighbor_allgather(communicator, sent).to(tensor.device)
+                    return exchanges.neighbor_allgather(communicator, sent, order).to(tensor.device)
 
             return Plan(f"{text}, on dynamic edges", gather_once, row=row)
         topology = context.topology if graph is None else static_topology(graph, context.world.size)
@@ -98,15 +100,15 @@ def _allgather(
             waiting_for = channel.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
             communicator = channel.graphs[topology]
             with waiting_for:
-                return exchanges.neighbor_allgather(communicator, sent).to(tensor.device)
+                return exchanges.neighbor_allgather(communicator, sent, sorted(sources)).to(tensor.device)
 
         return Plan(f"{text}, on graph {topology.name!r}", gather, fingerprint=fingerprint_of(topology))
 
     return context.queue.submit("neighbor_allgather", name, prepare, nonblocking)
 
 
-def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> Row:
-    """Return the neighbors that a call names, in the order of their ranks.
+def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> tuple[Row, list[int]]:
+    """Return the neighbors that a call names, sorted by rank, and the sources in the order of the call.
 
     Raises:
         ValueError: only one of the two, or a rank that is no other one.
@@ -121,10 +123,5 @@ def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> Row:
                 f"The neighbors of rank {world.rank} must be other ranks between 0 and {world.size - 1}, but got "
                 f"{rank}."
             )
-    if sides[0] != sorted(sides[0]):
-        context.warn_once(
-            "neighbor_allgather concatenates tensors in rank order, whereas BlueFog keeps the order of src_ranks. "
-            "Pass src_ranks=sorted(src_ranks), and read the result in that order."
-        )
     sources, destinations = (np.array(sorted(side), dtype=np.int64) for side in sides)
-    return Row(0.0, sources, np.zeros(len(sources)), destinations)
+    return Row(0.0, sources, np.zeros(len(sources)), destinations), sides[0]

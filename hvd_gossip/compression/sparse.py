@@ -13,6 +13,7 @@ from hvd_gossip.compression.base import CHUNK_LENGTH, Compressor, all_finite, as
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.utils.option_checks import check_flag, check_number
+from hvd_gossip.utils.tensors import as_array
 
 __all__ = ["RandomK", "TopK", "sample_indices", "top_k_indices"]
 
@@ -146,7 +147,7 @@ def top_k_indices(x: Tensor, k: int) -> Tensor:
     """
     # Without their sign bits, floating-point numbers are ordered like the integers with the same bits, and infinity and
     # NaN come last. Comparisons of floating-point numbers would be false for NaN.
-    bits = x.view(INTEGER_DTYPES[x.dtype.itemsize]).numpy()
+    bits = as_array(x.view(INTEGER_DTYPES[x.dtype.itemsize]))
     indices, magnitudes = select_at_least(bits, estimate_threshold(bits, k))
     if len(indices) < k:
         indices, magnitudes = select_at_least(bits, 0)

@@ -57,6 +57,7 @@ def check_operations(here, dtype, shape, shared: random.Random, own: random.Rand
         result = result if form.rstrip("_") == name else hvd.synchronize(result)
         result = result if isinstance(result, torch.Tensor) else result[0]
         assert result.dtype == dtype
+        assert tensor.untyped_storage().resizable() and result.untyped_storage().resizable(), form
         assert (result is tensor) == form.endswith("_")
         assert result is tensor or torch.equal(tensor.detach().to(wide), x[rank])
         torch.testing.assert_close(result.detach().to(wide), expected.to(dtype).to(wide), msg=f"{form} of {shape}")
@@ -115,3 +116,22 @@ def test_expanded_buffers_in_any_order(here):
         assert model.grid.tolist() == [[(here.size - 1) / 2] * 3] * 2
     hvd.broadcast_parameters(dict(sorted(model.state_dict().items(), reverse=here.rank > 0)), here.size - 1)
     assert model.grid.tolist() == [[here.size - 1] * 3] * 2
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "dpsgd", "allreduce"])
+def test_buffers_and_optimizer_states_stay_resizable(here, algorithm):
+    """The observers of quantization-aware training resize their buffers in a forward pass."""
+    hvd.init()
+    model = torch.nn.Sequential(torch.nn.Linear(3, 3), hvd.SyncBatchNorm(3))
+    optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters()), algorithm=algorithm)
+    for _ in range(2):
+        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        model(torch.randn(4, 3)).sum().backward()
+        optimizer.step()
+    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    with hvd.averaged(model):
+        pass
+    hvd.merge(model)
+    hvd.elastic.TorchState(model, optimizer).sync()
+    states = [value for state in optimizer.state.values() for value in state.values()]
+    assert all(tensor.untyped_storage().resizable() for tensor in (*model.buffers(), *states))

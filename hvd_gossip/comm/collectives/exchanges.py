@@ -19,6 +19,7 @@ from hvd_gossip.comm.transport.allreduce import CHUNK_BYTES
 from hvd_gossip.comm.transport.broadcast import broadcast_bytes
 from hvd_gossip.comm.transport.staging import fits_one_call, mpi_buffer, pieces, row_bytes, spans
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, is_inexact
+from hvd_gossip.utils.tensors import as_array
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Distgraphcomm, Intracomm
@@ -61,7 +62,7 @@ def allreduce(comm: Intracomm, tensor: Tensor, reduction: Reduction) -> Tensor:
     op = {"Min": MPI.MIN, "Max": MPI.MAX, "Product": MPI.PROD}.get(reduction.op, MPI.SUM)
 
     def reduce(chunks: list[Tensor], total: Tensor) -> None:
-        comm.Allreduce(chunks[0].numpy(), total.numpy(), op=op)
+        comm.Allreduce(as_array(chunks[0]), as_array(total), op=op)
 
     return reduce_in_chunks([tensor], torch.empty_like(tensor), reduction, comm.Get_size(), reduce)
 
@@ -80,7 +81,7 @@ def reducescatter(comm: Intracomm, tensor: Tensor, reduction: Reduction) -> Tens
     blocks = tensor.tensor_split(comm.Get_size())
 
     def reduce(chunks: list[Tensor], total: Tensor) -> None:
-        comm.Reduce_scatter(torch.cat(chunks).numpy(), total.numpy(), list(map(len, chunks)), op=MPI.SUM)
+        comm.Reduce_scatter(torch.cat(chunks).numpy(), as_array(total), list(map(len, chunks)), op=MPI.SUM)
 
     return reduce_in_chunks(blocks, tensor.new_empty(blocks[comm.Get_rank()].shape), reduction, len(blocks), reduce)
 
@@ -146,7 +147,7 @@ def postscale_(total: Tensor, factor: float, divisor: int) -> None:
         total.copy_(total.double().mul_(factor / divisor))
     elif total.dtype == torch.uint64:
         # PyTorch does not divide these.
-        total.numpy()[:] //= divisor
+        as_array(total)[:] //= divisor
     else:
         total.div_(divisor, rounding_mode="trunc")
 

@@ -20,6 +20,7 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils.profiling import profiled
+from hvd_gossip.utils.tensors import as_array
 
 __all__ = ["Sums", "mean_", "mean_buffers", "means_", "sum_"]
 
@@ -121,7 +122,7 @@ def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None, 
             world.wait(start_barrier(world.comm).Test, purpose)
         # Nothing may be left behind that writes to these values later.
         with stall.limited():
-            world.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
+            world.comm.Allreduce(MPI.IN_PLACE, as_array(values), op=MPI.SUM)
         divide(values, divisor)
         return
     (sums or sums_of(world, operation, purpose)).add_up(values, purpose, divisor)
@@ -204,7 +205,7 @@ class Sums:
                 self._ring.reduce_scatter(slices)
                 self._ring.allgather(slices)
             else:
-                ranks.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
+                ranks.comm.Allreduce(MPI.IN_PLACE, as_array(values), op=MPI.SUM)
             divide(values, divisor)
 
     def _add_up_few(self, values: Tensor, purpose: str, divisor: int) -> None:

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.tensors import as_array
 
 __all__ = ["VARIABLE", "Staging", "cuda_aware", "fits_one_call", "mpi_buffer", "pieces", "row_bytes", "spans"]
 
@@ -97,7 +98,7 @@ def mpi_buffer(tensor: Tensor) -> Any:
     if vector.numel() < 2:
         # It counts as contiguous with any stride, but a view as bytes needs a stride of 1.
         vector = vector.as_strided(vector.shape, (1,))
-    return vector.view(torch.uint8).numpy()
+    return as_array(vector.view(torch.uint8))
 
 
 def fits_one_call(nbytes: int) -> bool:

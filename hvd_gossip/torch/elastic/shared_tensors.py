@@ -18,7 +18,7 @@ from torch import Tensor
 
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.membership.commits import SHARED, forget_unused
-from hvd_gossip.utils.tensors import contiguous_values
+from hvd_gossip.utils.tensors import as_array, contiguous_values
 
 __all__ = ["is_worth_sharing", "map_file", "store"]
 
@@ -63,7 +63,7 @@ def fill(path: Path, tensor: Tensor, flags: int) -> None:
     with path.open("r+b") as file:
         fcntl.flock(file, flags)
         if path.stat().st_size != tensor.nbytes:
-            file.write(contiguous_values(tensor).cpu().view(-1).view(torch.uint8).numpy().data)
+            file.write(as_array(contiguous_values(tensor).cpu().view(-1).view(torch.uint8)).data)
 
 
 def map_file(path: Path) -> Tensor:

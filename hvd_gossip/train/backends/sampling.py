@@ -17,6 +17,7 @@ from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.train.options import DataConfig
+from hvd_gossip.utils.tensors import as_array
 
 __all__ = [
     "Batches",
@@ -51,8 +52,8 @@ class DirichletSampler(Sampler[int]):
     def __init__(self, labels: Tensor, concentration: float, size: int, rank: int, seed: int) -> None:
         generator = np.random.Generator(np.random.PCG64([seed, 0]))
         shard: list[np.ndarray] = []
-        order = np.argsort(labels.numpy(), axis=None, kind="stable")
-        _, counts = np.unique(labels.numpy(), return_counts=True)
+        order = np.argsort(as_array(labels), axis=None, kind="stable")
+        _, counts = np.unique(as_array(labels), return_counts=True)
         for members in map(generator.permutation, np.split(order, counts.cumsum()[:-1])):
             parts = generator.dirichlet(np.full(size, concentration)).cumsum()[:-1]
             bounds = np.r_[0, np.round(parts * len(members)).astype(int), len(members)]

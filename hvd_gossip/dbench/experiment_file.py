@@ -17,7 +17,7 @@ from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.dbench.resources import without_resources
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.migrations.experiments import OLD_TUNING, experiment_layout
+from hvd_gossip.migrations.experiments import OLD_TUNING, experiment_layout, explicit_entries
 from hvd_gossip.migrations.runs import ADDED_OPTIONS, current_options
 from hvd_gossip.migrations.spellings import current_option
 from hvd_gossip.train import extension, setup
@@ -261,7 +261,10 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
         ValueError: they are not; the message names what differs.
     """
     saved = read_copy(folder)
-    if not saved or not (differing := conflicts(entries(saved), entries(experiment), folder)):
+    if not saved:
+        return
+    differing = conflicts(explicit_entries(entries(saved)), explicit_entries(entries(experiment)), folder)
+    if not differing:
         return
     advice = "An existing experiment can only be extended with more seeds, scales, implementations and learning rates."
     if has_runs(folder):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-__all__ = ["OLD_TUNING", "default_algorithm", "experiment_layout"]
+__all__ = ["OLD_TUNING", "default_algorithm", "experiment_layout", "explicit_entries"]
 
 OLD_TUNING: Final = "metric"
 """What experiments chose learning rates by before they said so."""
@@ -37,6 +37,18 @@ def experiment_layout(folder: Path) -> Layout:
     has_first_file = (folder / FIRST_LAYOUT.file).exists() and not (folder / LAYOUT.file).exists()
     # Without runs beside it, a file of this name is the user's own.
     return FIRST_LAYOUT if has_first_file and any(folder.glob("*-n*-s*/config.yaml")) else LAYOUT
+
+
+def explicit_entries(entries: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries of an experiment with the defaults spelled out that it has up to `recipe_version` 2."""
+    shared = entries["options"]
+    if shared["recipe_version"] > 2:
+        return entries
+    implementations = {
+        name: {"algorithm": "dpsgd"} | own if "graph" in own and "algorithm" not in shared else own
+        for name, own in entries["implementations"].items()
+    }
+    return entries | {"options": {"lr.scaling": "linear"} | shared, "implementations": implementations}
 
 
 def default_algorithm(folder: Path) -> str | None:

@@ -6,11 +6,11 @@
 folder: runs/dbench_lstm
 implementations:
   C_complete: {algorithm: allreduce}
-  D_complete: {graph: complete}
-  D_exponential: {graph: exponential}
-  D_torus: {graph: torus}
-  D_ring: {graph: ring}
-  Ada: {graph: ada}
+  D_complete: {algorithm: dpsgd, graph: complete}
+  D_exponential: {algorithm: dpsgd, graph: exponential}
+  D_torus: {algorithm: dpsgd, graph: torus}
+  D_ring: {algorithm: dpsgd, graph: ring}
+  Ada: {algorithm: dpsgd, graph: ada}
 scales: [12, 24, 48, 96]
 seeds: [1, 2, 3, 4, 5]
 # The peak learning rate is the square root of n times these, so that one grid suits all scales.

@@ -6,12 +6,12 @@
 folder: runs/dbench_resnet20
 implementations:
   C_complete: {algorithm: allreduce}
-  D_complete: {graph: complete}
-  D_exponential: {graph: exponential}
-  D_torus: {graph: torus}
-  D_ring: {graph: ring}
-  Ada: {graph: "ada:k0=10,gamma=0.02", scales: [96]}
-  Ada_fitted: {graph: ada}    # our own schedule, which fits any scale and number of epochs
+  D_complete: {algorithm: dpsgd, graph: complete}
+  D_exponential: {algorithm: dpsgd, graph: exponential}
+  D_torus: {algorithm: dpsgd, graph: torus}
+  D_ring: {algorithm: dpsgd, graph: ring}
+  Ada: {algorithm: dpsgd, graph: "ada:k0=10,gamma=0.02", scales: [96]}
+  Ada_fitted: {algorithm: dpsgd, graph: ada}    # our own schedule, which fits any scale and number of epochs
 scales: [12, 24, 48, 96]
 seeds: [1, 2, 3, 4, 5]
 # The peak learning rate is the square root of n times these, so that one grid suits all scales.

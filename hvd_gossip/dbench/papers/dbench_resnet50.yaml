@@ -7,12 +7,12 @@
 folder: runs/dbench_resnet50
 implementations:
   C_complete: {algorithm: allreduce}
-  D_complete: {graph: complete}
-  D_exponential: {graph: exponential}
-  D_torus: {graph: torus}
-  D_ring: {graph: ring}
-  Ada: {graph: "ada:k0=112,gamma=1", scales: [1008]}
-  Ada_fitted: {graph: ada}    # our own schedule, which fits any scale and number of epochs
+  D_complete: {algorithm: dpsgd, graph: complete}
+  D_exponential: {algorithm: dpsgd, graph: exponential}
+  D_torus: {algorithm: dpsgd, graph: torus}
+  D_ring: {algorithm: dpsgd, graph: ring}
+  Ada: {algorithm: dpsgd, graph: "ada:k0=112,gamma=1", scales: [1008]}
+  Ada_fitted: {algorithm: dpsgd, graph: ada}    # our own schedule, which fits any scale and number of epochs
 scales: [12, 24, 48, 96, 1008]
 seeds: [1, 2, 3, 4, 5]
 # The peak learning rate is the square root of n times these, so that one grid suits all scales.

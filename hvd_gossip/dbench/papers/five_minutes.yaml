@@ -8,11 +8,11 @@
 folder: runs/five_minutes
 implementations:
   C_complete: {algorithm: allreduce}
-  D_ring: {graph: ring}
-  D_torus: {graph: torus}
-  D_exponential: {graph: exponential}
-  Ada: {graph: ada}
-  random_ring: {graph: random_ring}
+  D_ring: {algorithm: dpsgd, graph: ring}
+  D_torus: {algorithm: dpsgd, graph: torus}
+  D_exponential: {algorithm: dpsgd, graph: exponential}
+  Ada: {algorithm: dpsgd, graph: ada}
+  random_ring: {algorithm: dpsgd, graph: random_ring}
   delay_by_one: {algorithm: delay_by_one}
 scales: [12, 96]
 seeds: [1, 2, 3, 4, 5]
@@ -20,6 +20,7 @@ options:
   task: digits
   epochs: 5
   data: {batch_size: 4}
+  lr: {scaling: linear}
   evaluate: averaged
   keep_checkpoints: 0
   merge: false

@@ -12,8 +12,8 @@ implementations:
   # Delay-by-one has two readings: the gradient is fresh and only the average is delayed, or it is one step stale.
   delay_by_one: {algorithm: delay_by_one}
   stale_gradients: {algorithm: "delayed:average=global", overlap: true}
-  synchronous_fixed_ring: {graph: ring}
-  synchronous_random_ring: {graph: random_ring}
+  synchronous_fixed_ring: {algorithm: dpsgd, graph: ring}
+  synchronous_random_ring: {algorithm: dpsgd, graph: random_ring}
 scales: [16, 32, 64, 128]
 seeds: [1, 2, 3, 4, 5]
 # The peak learning rate is n times these. The middle one is the recipe's.
@@ -23,6 +23,7 @@ options:
   task: imagenet
   model: resnet50
   data: {folder: data/imagenet}
+  lr: {scaling: linear}
   keep_checkpoints: 0    # a finished run keeps only its averaged model, since all replicas would take terabytes
 # One GPU per rank, with cores for its data loaders. The ranks per node and the cores are our choice.
 # To try this file without GPUs, use "hvd-gossip simulate -n {n} {options}".

@@ -14,8 +14,8 @@ implementations:
   # Delay-by-one has two readings: the gradient is fresh and only the average is delayed, or it is one step stale.
   delay_by_one: {algorithm: delay_by_one}
   stale_gradients: {algorithm: "delayed:average=global", overlap: true}
-  synchronous_fixed_ring: {graph: ring}
-  synchronous_random_ring: {graph: random_ring}
+  synchronous_fixed_ring: {algorithm: dpsgd, graph: ring}
+  synchronous_random_ring: {algorithm: dpsgd, graph: random_ring}
 scales: [16, 32, 64, 128]
 seeds: [1, 2, 3, 4, 5]
 # The peak learning rate is the square root of n times these, so that one grid suits all scales.

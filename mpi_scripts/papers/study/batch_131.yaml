@@ -3,11 +3,11 @@
 folder: runs/batch_131
 implementations:
   allreduce: {algorithm: allreduce}
-  Ada: {graph: "ada:over=128"}    # about the paper's density: from 14 neighbors down to 2
-  Ada_dense: {graph: ada}    # from all 95 neighbors down to 2
-  ring: {graph: ring}
-  random_ring: {graph: random_ring}
-  one_peer: {graph: one_peer_exponential}
+  Ada: {algorithm: dpsgd, graph: "ada:over=128"}    # about the paper's density: from 14 neighbors down to 2
+  Ada_dense: {algorithm: dpsgd, graph: ada}    # from all 95 neighbors down to 2
+  ring: {algorithm: dpsgd, graph: ring}
+  random_ring: {algorithm: dpsgd, graph: random_ring}
+  one_peer: {algorithm: dpsgd, graph: one_peer_exponential}
   delay_by_one: {algorithm: delay_by_one}
 scales: [96]
 seeds: [1, 2, 3]
@@ -17,7 +17,7 @@ options:
   task: mpi_scripts/papers/study/small_resnet.py
   epochs: 128
   data: {folder: data/cifar10, batch_size: 131, workers: 0}
-  lr: {warmup_epochs: 19.2}    # 15% of the run
+  lr: {scaling: linear, warmup_epochs: 19.2}    # 15% of the run
   channels_last: true
   evaluate_every: 16
   keep_checkpoints: 0

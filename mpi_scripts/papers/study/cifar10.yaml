@@ -5,14 +5,14 @@ folder: runs/cifar10
 implementations:
   allreduce: {algorithm: allreduce, seeds: [1, 2], scales: [96]}
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true", seeds: [1, 2]}    # as it runs between nodes
-  Ada: {graph: "ada:over=20", seeds: [1, 2]}
-  Ada_dense: {graph: "ada:k0=95,over=20"}                                       # starts with the complete graph
+  Ada: {algorithm: dpsgd, graph: "ada:over=20", seeds: [1, 2]}
+  Ada_dense: {algorithm: dpsgd, graph: "ada:k0=95,over=20"}                     # starts with the complete graph
   # The warmup ends with 80 neighbors, so the peak learning rate is about the same as in the other runs.
-  Ada_dense_scaled: {graph: "ada:k0=95,over=20", lr: {scaling: neighbors}, learning_rates: [0.005]}
+  Ada_dense_scaled: {algorithm: dpsgd, graph: "ada:k0=95,over=20", lr: {scaling: neighbors}, learning_rates: [0.005]}
   4-bit_mean: {algorithm: allreduce, compression: int4}
-  exponential: {graph: exponential, learning_rates: [0.002]}
-  random_ring: {graph: random_ring, learning_rates: [0.002]}
-  ring: {graph: ring, learning_rates: [0.001]}
+  exponential: {algorithm: dpsgd, graph: exponential, learning_rates: [0.002]}
+  random_ring: {algorithm: dpsgd, graph: random_ring, learning_rates: [0.002]}
+  ring: {algorithm: dpsgd, graph: ring, learning_rates: [0.001]}
   delay-by-one: {algorithm: "delayed:average=global", optimizer: {momentum: 0}, learning_rates: [0.002]}
 scales: [96]
 seeds: [1]
@@ -21,7 +21,7 @@ options:
   task: cifar10
   epochs: 20
   data: {folder: data/cifar10, batch_size: 9, workers: 0}    # with 8, an epoch would end with a batch of 1
-  lr: {warmup_epochs: 3}
+  lr: {scaling: linear, warmup_epochs: 3}
   optimizer: {weight_decay: 0.0005}
   compile: true
   evaluate: averaged

@@ -4,8 +4,8 @@ folder: runs/treebank
 implementations:
   allreduce: {algorithm: allreduce}
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
-  Ada: {graph: "ada:over=3"}
-  ring: {graph: ring}
+  Ada: {algorithm: dpsgd, graph: "ada:over=3"}
+  ring: {algorithm: dpsgd, graph: ring}
   Ada_gain: {algorithm: "dpsgd:gain=true", graph: "ada:over=3"}  # compensates for clipping on each replica
 scales: [24]
 seeds: [1]
@@ -15,7 +15,7 @@ options:
   model: lstm_small
   epochs: 3
   data: {folder: data/treebank, batch_size: 4}
-  lr: {warmup_epochs: 0.25}
+  lr: {scaling: linear, warmup_epochs: 0.25}
   evaluate: averaged
   keep_checkpoints: 0
   merge: false

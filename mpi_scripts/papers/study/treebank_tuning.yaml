@@ -12,7 +12,7 @@ options:
   model: lstm_small
   epochs: 1
   data: {folder: data/treebank, batch_size: 4}
-  lr: {warmup_epochs: 0.25}
+  lr: {scaling: linear, warmup_epochs: 0.25}
   evaluate: averaged
   keep_checkpoints: 0
   merge: false

@@ -80,7 +80,7 @@ class Workload:
         if config.validation:
             self.task = tasks.hold_out(self.task, config.validation, config.seed)
         self.model = config.model or self.task.model
-        self.lr = float(config.lr or self.task.recipe.lr)
+        self.lr = float(config.lr or self.task.recipe.for_model(self.model).lr)
         spec_string.check_choice("model", self.model, self.task.models)
         if len(self.task.train) < size * config.batch_size:
             raise ValueError(

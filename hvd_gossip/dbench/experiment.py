@@ -79,9 +79,9 @@ class Experiment:
     seeds: list[NonNegativeInt] = field(default_factory=lambda: [1, 2, 3])
     """Seeds of the runs; it takes at least three to tell differences from chance."""
     learning_rates: list[PositiveFloat] = field(default_factory=list)
-    """Learning rates of one replica. Several are tried with the first seed, on training samples that are held out for
-    validation. For each implementation and scale all seeds then use the best one, and all training samples (default:
-    the recipe's learning rate)."""
+    """Learning rates of one replica, which are multiplied by n unless the options set lr.scaling. Several are tried
+    with the first seed, on training samples that are held out for validation. For each implementation and scale all
+    seeds then use the best one, and all training samples (default: the recipe's learning rate)."""
     options: dict[str, Any] = field(default_factory=dict)
     """Options of hvd-gossip train for all runs."""
     equal_bytes: bool = False
@@ -268,6 +268,8 @@ def run_spec(
         options["extension"] = experiment.extension
     if learning_rate is not None:
         options["lr.base"] = learning_rate
+        # A grid must mean the same peak learning rates for every implementation.
+        options.setdefault("lr.scaling", "linear")
     if validates:
         options["data.validation"] = VALIDATION_PART
     options |= {"seed": seed, "run": str(folder), "progress": "none"}

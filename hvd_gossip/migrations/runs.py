@@ -12,6 +12,7 @@ from hvd_gossip.migrations.spellings import current_option, current_spec
 
 __all__ = [
     "ADDED_OPTIONS",
+    "EARLIER_SCHEDULE",
     "PARSER_TYPES",
     "UNFITTED_ADA",
     "Conventions",
@@ -20,7 +21,7 @@ __all__ = [
     "current_options",
     "current_record",
     "current_state",
-    "first_recipe",
+    "earlier_recipe",
     "stored_options",
 ]
 
@@ -35,9 +36,12 @@ ADDED_OPTIONS: Values = {
     "channels_last": False,
     "compile": False,
     "optimizer.clip_norm": 0.0,
+    "lr.warmup_from": "base",
 }
 """The values that options had in effect before they existed, where that is not today's default."""
-EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
+EARLIER_SCHEDULE: Values = {"scaling": "linear", "warmup_from": "base"}
+"""The defaults of the learning rate schedule up to `recipe_version` 2."""
+EMPTY_OPTIONS: Values = {"lr.decay": "none", "lr.scaling": "linear", "optimizer.name": "sgd"}
 """What options did that were stored without a value, where that is not what their default does."""
 FIRST_RECIPE_FIELDS = ("epochs", "batch_size", "lr", "weight_decay", "warmup_epochs", "max_lr", "optimizer")
 UNFITTED_ADA = "ada:k_min=2"
@@ -107,8 +111,10 @@ def conventions_of(about: Mapping[str, Any]) -> Conventions:
     return conventions._replace(seeds_user_code=False, fits_metric=False, expects_conditional_layers=False)
 
 
-def first_recipe(recipe: Mapping[str, Any]) -> Values:
-    """Return the fields that a recipe had in version 1."""
+def earlier_recipe(recipe: Mapping[str, Any], version: int | None) -> Values:
+    """Return the fields that a recipe had in version 1 or 2."""
+    if version == 2:
+        return {**recipe, "by_model": {}}
     values = {name: recipe[name] for name in FIRST_RECIPE_FIELDS}
     if recipe["max_global_batch"] is not None:
         # The large tasks got both limits together.

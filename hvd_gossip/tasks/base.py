@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -93,12 +93,13 @@ class Recipe:
     Attributes:
         epochs: number of epochs.
         batch_size: batch size per replica.
-        lr: learning rate for a single replica, before it is scaled by the number of replicas.
+        lr: learning rate for a single replica, before `--lr.scaling` applies.
         weight_decay: weight decay (L2 penalty).
-        warmup_epochs: number of epochs over which the learning rate rises from `lr` to its scaled value.
+        warmup_epochs: number of epochs over which the learning rate rises to its scaled value.
         max_lr: upper limit of the scaled learning rate. Setting it also adapts the recipe to the number of replicas,
             so that no epoch ends with a small batch and a run has at least 40 steps.
         optimizer: the optimizer that `lr` was chosen for, named as in `--optimizer.name`. sgd uses momentum 0.9.
+            A run with another optimizer needs `--lr.base`.
         max_global_batch: with many replicas, `batch_size` shrinks until all batches together have about this size, but
             not below a sixteenth of itself. The batches of a short epoch also get similar sizes.
         clip_norm: the default of `--optimizer.clip_norm`.
@@ -112,6 +113,7 @@ class Recipe:
             training process, with one generator per replica.
         vmap_on_gpu: whether a simulation on a GPU ignores `channels_last` and uses tf32 for the precision auto, so that
             `torch.func.vmap` can compute replicas together. This suits models that are too small to keep a GPU busy.
+        by_model: the fields that differ for some models, as in `{"gpt": {"lr": 0.1}}`.
     """
 
     epochs: int = 10
@@ -131,6 +133,11 @@ class Recipe:
     workers: int = 0
     seed_batches: bool = False
     vmap_on_gpu: bool = False
+    by_model: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, hash=False)
+
+    def for_model(self, name: str) -> Recipe:
+        """Return the recipe with the fields that `by_model` gives for a model."""
+        return replace(self, **self.by_model.get(name, {}))
 
 
 large_recipe = partial(Recipe, precision="auto", evaluate="sample", checkpoint_gap=10.0, seed_batches=True)

@@ -26,7 +26,7 @@ from hvd_gossip.tasks import Task, check_folder_options
 from hvd_gossip.train.interruptions import parse_interval
 from hvd_gossip.train.optimizers import check_optimizer
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.recipe import fit
+from hvd_gossip.train.recipe import VERSION, fit, fit_rate
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_number
 from hvd_gossip.utils.options import plain
@@ -66,7 +66,7 @@ RESUMABLE_OPTIONS = (
     "transport", "evaluate", "keep_checkpoints", "checkpoint_gap", "compile", "recipe_version", "extension",
 )  # fmt: skip
 """Options that may differ when a run is resumed: they change no step that was taken."""
-RECIPE_RULES: dict[str, Any] = {"fit_recipe": True, "recipe_version": 2}
+RECIPE_RULES: dict[str, Any] = {"fit_recipe": True, "recipe_version": VERSION}
 """Options that say how a recipe is applied, with their values in a new run. A run or experiment keeps its own."""
 RECIPE_SETTINGS = ("precision", "channels_last", "compile", "evaluate", "checkpoint_gap")
 """Options whose default is the recipe's field of the same name."""
@@ -266,11 +266,7 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
             weight_decay=given(config.optimizer.weight_decay, recipe.weight_decay),
             clip_norm=given(config.optimizer.clip_norm, recipe.clip_norm),
         ),
-        lr=dataclasses.replace(
-            config.lr,
-            base=given(config.lr.base, recipe.lr),
-            warmup_epochs=given(config.lr.warmup_epochs, recipe.warmup_epochs),
-        ),
+        lr=fit_rate(config, task, n, neighbors=n),
     )
     check_optimizer(resolved.optimizer)
     return plain(resolved)

@@ -66,12 +66,15 @@ class LRScheduleConfig:
     """The learning rate schedule."""
 
     base: PositiveFloat | None = None
-    """Learning rate for a single replica (default: from the task's recipe, which assumes the recipe's optimizer)."""
-    scaling: Literal["linear", "sqrt", "none", "neighbors"] = "linear"
-    """How to scale the learning rate for n replicas: by n, by the square root of n, not at all, or by one more than
-    the current number of neighbors. Without a graph, all replicas count as neighbors."""
+    """Learning rate for a single replica (default: from the task's recipe; required with another optimizer)."""
+    scaling: Literal["auto", "effective", "linear", "sqrt", "none", "neighbors"] = "auto"
+    """The factor of the base learning rate. auto is effective for SGD, and none for optimizers that normalize, such as
+    Adam. effective is the effective number of neighbors: n for allreduce and gossip, and at most 13 on a ring. linear
+    is n, sqrt is its square root, and neighbors is one more than the graph's current degree, or n without a graph."""
     warmup_epochs: NonNegativeFloat | None = None
-    """Epochs of linear warmup from the base to the scaled learning rate (default: from the task's recipe)."""
+    """Epochs of linear warmup to the scaled learning rate (default: from the task's recipe)."""
+    warmup_from: Literal["auto", "base", "zero"] = "auto"
+    """Whether the warmup starts at the base learning rate or near zero. auto is zero if nothing is scaled."""
     decay: Literal["cosine", "step", "none"] = "cosine"
     """Learning rate decay after warmup: cosine annealing to zero, step decay at the milestones, or none."""
     milestones: list[PositiveFloat] = field(default_factory=lambda: [0.5, 0.75])
@@ -224,8 +227,9 @@ class TrainConfig:
     """Whether to store images and 2D convolution kernels with their channels last (default: from the task's recipe)."""
     compile: bool | None = None
     """Whether to compile the model with torch.compile for training (default: from the task's recipe)."""
-    recipe_version: Literal[1, 2] | None = None
-    """With 1, cifar10, imagenet, wikitext2 and Kaldi files have the defaults and the augmentation of release 0.4.1
-    (default: 2; a resumed run keeps its version)."""
+    recipe_version: Literal[1, 2, 3] | None = None
+    """The version of the defaults. With 2, learning rates are those of release 0.6.0. With 1, cifar10, imagenet,
+    wikitext2 and Kaldi files also have the defaults and the augmentation of release 0.4.1 (default: 3; a resumed run
+    keeps its version)."""
     extension: str | None = None
     """A FILE.py that registers your own algorithms, graphs or compressors by name; see docs/extending.rst."""

@@ -10,17 +10,36 @@ import itertools
 import math
 import warnings
 from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 
-from hvd_gossip.migrations.runs import first_recipe
+from hvd_gossip.migrations.runs import EARLIER_SCHEDULE, earlier_recipe
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig
 
-__all__ = ["SCALING", "build_optimizer", "factor", "fit", "recipe_of", "scale", "warn_of_limits"]
+__all__ = [
+    "SCALING",
+    "VERSION",
+    "build_optimizer",
+    "check_rate",
+    "factor",
+    "fit",
+    "fit_rate",
+    "peak_rate",
+    "recipe_of",
+    "scale",
+    "warn_of_limits",
+]
 
-SCALING: dict[str, Callable[[int], float]] = {
+VERSION = 3
+"""The `recipe_version` of a new run."""
+
+SCALED_OPTIMIZERS = ("sgd", "asgd")
+"""Their steps are proportional to the gradient. All others normalize it, so their learning rate is not scaled."""
+SCALING: dict[str, Callable[[float], float]] = {
+    "effective": float,
     "linear": float,
     "sqrt": math.sqrt,
     "none": lambda n: 1.0,
@@ -41,8 +60,8 @@ WARMUP_STEPS = 100
 """Steps of a warm-up after which a higher factor is not doubted either."""
 
 
-def scale(config: LRScheduleConfig, n: int) -> float:
-    """Return the factor of the base rate for n replicas.
+def scale(config: LRScheduleConfig, n: float) -> float:
+    """Return the factor of the base rate for n replicas that average with each other.
 
     Sources: Goyal et al., Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour (2017), arXiv:1706.02677 (linear);
     Krizhevsky, One weird trick for parallelizing convolutional neural networks (2014), arXiv:1404.5997 (sqrt).
@@ -56,12 +75,13 @@ def factor(
     steps_per_epoch: int,
     steps: int,
     count: Callable[[], int] | None = None,
-    averaged: Callable[[int], int] | None = None,
+    averaged: Callable[[int], float] | None = None,
 ) -> Callable[[int], float]:
     """Return the function of the step that gives the rate over the scaled rate, for torch's LambdaLR.
 
-    Warm-up over w steps: `1/s + (1 - 1/s) t/w` with s the scale; then the cosine `(1 + cos(pi p))/2`, or the factor
-    to the power of milestones passed; p is the part of the steps after the warm-up that is done.
+    Warm-up over w steps: `1/s + (1 - 1/s) t/w` with s the scale, or `(t + 1)/(w + 1)` from zero; then the cosine
+    `(1 + cos(pi p))/2`, or the factor to the power of milestones passed; p is the part of the steps after the warm-up
+    that is done.
 
     Args:
         config: of the learning rate.
@@ -69,26 +89,61 @@ def factor(
         steps_per_epoch: of n replicas.
         steps: of the whole run.
         count: return the number of replicas that are left, which counts if `on_failure` is "rescale".
-        averaged: return the number of replicas in a neighborhood in some step, if there is a graph.
+        averaged: return the neighbors in some step, as the scaling "effective" or "neighbors" counts them.
     """
-    warmup = round(min((config.warmup_epochs or 0.0) * steps_per_epoch, steps))
+    warmup = warmup_steps(config, steps_per_epoch, steps)
     scaled = scale(config, n)
+    is_effective = config.scaling == "effective"
+    most = averaged(0) if averaged and is_effective else n
 
-    def at(step: int) -> float:
-        left = count() if count and config.on_failure == "rescale" else n
-        if averaged and config.scaling == "neighbors":
-            left = min(left, averaged(step))
-        if left != n:
-            return scale(config, left) / scaled * factor(config, left, steps_per_epoch, steps)(step)
+    def shape(step: int, gain: float) -> float:
+        if step < warmup and config.warmup_from == "zero":
+            return (step + 1) / (warmup + 1)
         if step < warmup:
-            return 1 / scaled + (1 - 1 / scaled) * step / warmup
+            return 1 / gain + (1 - 1 / gain) * step / warmup
         if config.decay == "cosine":
             return 0.5 * (1 + math.cos(math.pi * min(1.0, (step - warmup) / max(1, steps - warmup))))
         if config.decay == "step":
             return config.factor ** sum(step >= milestone * steps for milestone in config.milestones)
         return 1.0
 
+    def at(step: int) -> float:
+        replicas = min(most, count()) if count and config.on_failure == "rescale" else most
+        if averaged and config.scaling == "neighbors":
+            replicas = min(replicas, averaged(step))
+        gain = scale(config, replicas)
+        value = gain / scaled * shape(step, gain)
+        # A graph that thins out only limits the rate, since the decay has often lowered it enough.
+        return min(value, averaged(step) / scaled) if averaged and is_effective else value
+
     return at
+
+
+def warmup_steps(config: LRScheduleConfig, steps_per_epoch: int, steps: int) -> int:
+    """Return the length of the warm-up in a run of this many steps."""
+    return round(min((config.warmup_epochs or 0.0) * steps_per_epoch, steps))
+
+
+def peak_rate(
+    config: TrainConfig, recipe: Recipe, steps_per_epoch: int, averaged: Callable[[int], float] | None
+) -> tuple[float, str]:
+    """Return the learning rate at the end of the warm-up and the reason for it; see `factor` for `averaged`."""
+    assert config.n and config.epochs and config.lr.base
+    base = config.lr.base
+    scaling = config.lr.scaling
+    end = warmup_steps(config.lr, steps_per_epoch, config.epochs * steps_per_epoch)
+    replicas = averaged(end) if averaged else config.n
+    first = averaged(0) if averaged and scaling == "effective" else config.n
+    gain = scale(config.lr, min(first, replicas))
+    if scaling == "effective":
+        reason = f"{base:.3g} times an effective number of neighbors of {gain:g}"
+    elif scaling == "none" and config.optimizer.name not in SCALED_OPTIMIZERS:
+        reason = f"not scaled, because {config.optimizer.name} normalizes its steps"
+    else:
+        reason = f"{base:.3g} times {gain:.4g}, by lr.scaling {scaling}"
+    if recipe.max_lr and base < recipe.lr and math.isclose(base * scale(config.lr, first), recipe.max_lr):
+        reason += f", within the recipe's limit of {recipe.max_lr:g}"
+    return base * gain, reason
 
 
 def build_optimizer(
@@ -99,14 +154,16 @@ def build_optimizer(
 
 
 def recipe_of(config: TrainConfig, task: Task) -> Recipe:
-    """Return the task's recipe in the version that a run uses."""
-    return Recipe(**first_recipe(vars(task.recipe))) if config.recipe_version == 1 else task.recipe
+    """Return the task's recipe for the model of a run, in the version that the run uses."""
+    if config.recipe_version in (None, VERSION):
+        return task.recipe.for_model(config.model or task.model)
+    return Recipe(**earlier_recipe(vars(task.recipe), config.recipe_version))
 
 
 def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
     """Return the task's recipe for n replicas; one without `max_lr` and `max_global_batch` stays as it is.
 
-    The scaled rate is at most `max_lr`, the last batch of an epoch is no small one, and there are enough steps.
+    The last batch of an epoch is no small one, and there are enough steps.
     """
     recipe = recipe_of(config, task)
     if not (recipe.max_lr or recipe.max_global_batch) or config.fit_recipe is False:
@@ -117,8 +174,49 @@ def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
         recipe,
         batch_size=batch_size,
         epochs=max(recipe.epochs, math.ceil(MIN_STEPS / math.ceil(shard / batch_size))),
-        lr=min(recipe.lr, (recipe.max_lr or math.inf) / scale(config.lr, n)),
     )
+
+
+def fit_rate(config: TrainConfig, task: Task, n: int, neighbors: float) -> LRScheduleConfig:
+    """Return the learning rate schedule of a run, with its scaling chosen and the recipe's values filled in.
+
+    Args:
+        config: The options as the user gave them.
+        task: The task with its recipe.
+        n: The number of replicas.
+        neighbors: Their effective number of neighbors in the first step.
+    """
+    recipe = recipe_of(config, task)
+    lr = config.lr
+    if config.recipe_version not in (None, VERSION):
+        earlier: dict[str, Any] = {key: value for key, value in EARLIER_SCHEDULE.items() if getattr(lr, key) == "auto"}
+        lr = dataclasses.replace(lr, **earlier)
+    if lr.scaling == "auto":
+        is_scaled = (config.optimizer.name or recipe.optimizer) in SCALED_OPTIMIZERS
+        lr = dataclasses.replace(lr, scaling="effective" if is_scaled else "none")
+    gain = scale(lr, neighbors if lr.scaling == "effective" else n)
+    if lr.warmup_from == "auto":
+        lr = dataclasses.replace(lr, warmup_from="base" if gain > 1 else "zero")
+    base = recipe.lr
+    if recipe.max_lr and config.fit_recipe is not False:
+        base = min(base, recipe.max_lr / gain)
+    warmup = recipe.warmup_epochs if lr.warmup_epochs is None else lr.warmup_epochs
+    return dataclasses.replace(lr, base=lr.base or base, warmup_epochs=warmup)
+
+
+def check_rate(config: TrainConfig, task: Task) -> None:
+    """Check that a run takes the recipe's learning rate only for the optimizer that it was chosen for.
+
+    Raises:
+        ValueError: The run has another optimizer, and no learning rate of its own.
+    """
+    name = config.optimizer.name
+    recipe = recipe_of(config, task)
+    if config.lr.base is None and name not in (None, recipe.optimizer) and config.recipe_version in (None, VERSION):
+        raise ValueError(
+            f"The learning rate {recipe.lr:g} of task {task.name!r} is meant for {recipe.optimizer}, but the optimizer "
+            f"is {name}. Set --lr.base, or learning_rates in an experiment."
+        )
 
 
 def fit_batch_size(recipe: Recipe, n: int, shard: int, minimum: int) -> int:
@@ -135,18 +233,20 @@ def fit_batch_size(recipe: Recipe, n: int, shard: int, minimum: int) -> int:
     return next(size for size in sizes if size >= shard or not 0 < shard % size < SMALL_BATCH * wanted)
 
 
-def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task) -> None:
+def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task, neighbors: float) -> None:
     """Say before a run what to change, where the values that it takes from the recipe may not learn.
 
     Args:
         given: as the user gave it.
         config: with the recipe filled in.
         task: with its data.
+        neighbors: the effective number of neighbors in the first step.
     """
     assert config.n and config.epochs and config.lr.base and config.data.batch_size
     if config.n <= SAFE_SCALE:
         return
-    recipe, scaled = task.recipe, scale(config.lr, config.n)
+    recipe = task.recipe
+    scaled = scale(config.lr, neighbors if config.lr.scaling == "effective" else config.n)
     shard = math.ceil(len(task.train) / config.n)
     steps = math.ceil(shard / config.data.batch_size)
     rate, limit = config.lr.base * scaled, recipe.max_lr or SAFE_SCALE * recipe.lr

@@ -32,6 +32,7 @@ from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.train import adaptive_graph, config as configuration, recipe
 from hvd_gossip.train.adaptive_graph import AdaRule
+from hvd_gossip.train.neighbors import count_neighbors
 from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
@@ -69,6 +70,16 @@ class Setup(NamedTuple):
         """Whether the algorithm averages on the graph of the configuration."""
         return uses_graph(self.algorithm)
 
+    def scaling_neighbors(self, steps_per_epoch: int) -> Callable[[int], float] | None:
+        """Return the function from a step to the neighbors that the learning rate follows, if it follows any."""
+        assert self.config.n is not None
+        if self.config.lr.scaling == "effective":
+            count = count_neighbors(self.algorithm, self.schedule, self.config.n)
+            return lambda step: count(step, step // steps_per_epoch)
+        if self.config.lr.scaling == "neighbors" and self.has_graph:
+            return partial(self.neighborhood_size, steps_per_epoch=steps_per_epoch)
+        return None
+
     def neighborhood_size(self, step: int, steps_per_epoch: int) -> int:
         """Return the largest number of replicas that one average includes in a step, counting whole groups."""
         assert self.config.n is not None
@@ -92,14 +103,18 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
         skew_labels(task)
     task = select_samples(task, config)
     check_samples(task, config.data, n)
-    resolved = configuration.resolve(keep_recipe(config, n), task, n)
+    config = keep_recipe(config, n)
+    resolved = configuration.resolve(config, task, n)
+    recipe.check_rate(config, task)
     task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
-    recipe.warn_of_limits(config, resolved, task)
     steps = count_steps(resolved, task, n)
     ada_rule = ada_rule or adaptive_graph.choose_rule(resolved, n)
     spec = adaptive_graph.fit_to_length(resolved, method_of(config), steps, ada_rule)
     resolved = dataclasses.replace(resolved, graph=spec)
     method, graph = build_method(resolved, n)
+    neighbors = count_neighbors(method, graph, n)(0, 0) if resolved.lr.scaling == "effective" else n
+    resolved = dataclasses.replace(resolved, lr=recipe.fit_rate(config, task, n, neighbors))
+    recipe.warn_of_limits(config, resolved, task, neighbors)
     adaptive_graph.warn_if_constant(resolved, method, graph, steps)
     if resolved.optimizer.name == "muon":
         models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}

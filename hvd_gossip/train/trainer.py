@@ -8,7 +8,6 @@ import time
 import warnings
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
@@ -135,7 +134,8 @@ class Trainer:
         steps, count = self.steps * self.epochs, lambda: backend.replicas
         if self.group.rank == 0:
             warn_of_late_failures(parse_failures(config.failures, config.n), steps)
-        averaged = partial(parts.neighborhood_size, steps_per_epoch=self.steps) if parts.has_graph else None
+        averaged = parts.scaling_neighbors(self.steps)
+        self._peak_lr, self._lr_reason = recipe.peak_rate(config, parts.task.recipe, self.steps, averaged)
         factor = recipe.factor(config.lr, config.n, self.steps, steps, count, averaged)
         self.state = TrainState(backend, LambdaLR(backend.optimizer, factor), parts.schedule)
         rate = float(self.state.lr_scheduler.base_lrs[0])
@@ -361,7 +361,7 @@ class Trainer:
         if schedule.measure in MEASURES:
             measured = self.group.bcast(record.get("dispersion", {}).get(schedule.measure))
         decision = schedule.decide(record["epoch"], measured)
-        if self.config.lr.scaling == "neighbors":
+        if self.config.lr.scaling in ("effective", "neighbors"):
             self.state.advance(self.backend.position)
         return {"next_neighbors": decision.k, "measured": measured, "reason": decision.reason}
 
@@ -430,6 +430,7 @@ class Trainer:
         self._describe_computation()
         if feedback := self.backend.stepper.feedback:
             self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, feedback))
+        self._recorder.say(f"peak learning rate {self._peak_lr:.3g} ({self._lr_reason})")
         record_data(self.folder, self.task)
         if self.task.summary is not None:
             # These lines are no progress display: the logs of an experiment's runs need them too.
@@ -444,6 +445,7 @@ class Trainer:
             self._algorithm,
             loaded_files(self.config.extension),
             self.backend.allreduce_backend,
+            self._peak_lr,
         )
 
     def _record_edits(self, will_train: bool) -> bool:

@@ -31,7 +31,9 @@ FILLED = (
     ("lr.base", 0.5, 0.3),
     ("lr.warmup_epochs", 0.0, 2.5),
     ("fit_recipe", False, True),
-    ("recipe_version", 1, 2),
+    ("lr.scaling", "sqrt", "effective"),
+    ("lr.warmup_from", "zero", "base"),
+    ("recipe_version", 1, 3),
     ("precision", "bf16", "fp32"),
     ("channels_last", True, False),
     ("compile", True, False),
@@ -206,6 +208,10 @@ def test_the_recipe_fills_in_what_the_user_left_out(name: str, value: Any, recip
     found = flat(nested(resolve(config, dataclasses.replace(TASK, recipe=RECIPE), 4)))
     # A value that is told stays, zero included; all others of the table are the recipe's; nothing else changes.
     expected = {other: value if other == name else filled for other, _, filled in FILLED}
+    expected |= {
+        "optimizer.name": {"lr.scaling": "none", "lr.warmup_from": "zero"},
+        "recipe_version": {"lr.scaling": "linear"},
+    }.get(name, {})
     assert found == flat(before) | {"n": 4, "algorithm": found["algorithm"]} | expected
     assert found["algorithm"] == ("adaptive_groups" if config.graph == "auto" else "dpsgd")
     assert nested(config) == before

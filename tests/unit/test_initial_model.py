@@ -12,7 +12,7 @@ from hvd_gossip.train import TrainConfig, run, setup
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.stored_mean import read_mean
-from hvd_gossip.train.options import OptimizerConfig
+from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig
 from hvd_gossip.train.records import checkpoint
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -48,7 +48,9 @@ def test_replicas_start_with_mean_parameters_and_momenta(first: Path) -> None:
 
 
 def test_another_optimizer_starts_anew(first: Path) -> None:
-    assert not started(first, optimizer=OptimizerConfig(name="adam")).sim.optimizer.state
+    assert not started(
+        first, optimizer=OptimizerConfig(name="adam"), lr=LRScheduleConfig(base=0.001)
+    ).sim.optimizer.state
 
 
 def test_another_head_starts_anew_and_is_told(first: Path, tmp_path: Path) -> None:

@@ -84,7 +84,17 @@ def test_a_state_of_an_earlier_release_keeps_its_division():
 @pytest.mark.slow
 @pytest.mark.skipif("muon" not in kinds(), reason="this PyTorch has no Muon")
 def test_a_simulation_gives_muon_the_hidden_layers(tmp_path):
-    main(["simulate", "-n=2", "--optimizer.name=muon", "--data.fraction=0.1", "--epochs=1", f"--run={tmp_path}"])
+    main(
+        [
+            "simulate",
+            "-n=2",
+            "--optimizer.name=muon",
+            "--lr.base=0.01",
+            "--data.fraction=0.1",
+            "--epochs=1",
+            f"--run={tmp_path}",
+        ]
+    )
     (saved,) = checkpoint.read_files(tmp_path / "checkpoints/epoch_00001")
     for optimizer in saved["replicas"]["simulator"]["optimizers"]:
         shapes = [state["momentum_buffer"].shape for state in optimizer["state"].values() if len(state) == 1]

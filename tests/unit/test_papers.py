@@ -1,6 +1,5 @@
 """The papers' experiment files can be run."""
 
-import dataclasses
 import json
 import runpy
 from pathlib import Path
@@ -41,10 +40,12 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
 
 
 @pytest.mark.parametrize("path", sorted(PAPERS.glob("study/*.yaml")), ids=lambda path: path.stem)
-def test_every_run_that_the_study_lists_has_a_record(path, monkeypatch):
+def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
     folder = PAPERS / "study/results" / path.stem
-    experiment = dataclasses.replace(experiment_file.read(path), folder=str(folder))
+    copy = tmp_path / path.name
+    copy.write_text(path.read_text().replace(f"folder: runs/{path.stem}", f"folder: {folder}"))
+    experiment = experiment_file.read(copy)
     experiment_file.check_folder(experiment, folder)
     listed = [spec.folder for spec in tuning.current_specs(experiment)]
     assert [run.name for run in listed if not runs.is_finished(run)] == []

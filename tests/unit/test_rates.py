@@ -41,18 +41,19 @@ def test_warm_up_rises_evenly_from_the_rate_of_one_replica(scaling: str, decay: 
 
 
 def test_warm_up_of_a_part_of_an_epoch() -> None:
-    at = factor(LRScheduleConfig(warmup_epochs=0.25, decay="none"), 4, STEPS_PER_EPOCH, STEPS)
+    at = factor(LRScheduleConfig(scaling="linear", warmup_epochs=0.25, decay="none"), 4, STEPS_PER_EPOCH, STEPS)
     assert [at(step) for step in range(7)] == pytest.approx([0.25, 0.4, 0.55, 0.7, 0.85, 1, 1])
 
 
 @pytest.mark.parametrize("warmup", [None, 0.0])
 @pytest.mark.parametrize("decay", ["cosine", "step", "none"])
 def test_without_warm_up_the_scaled_rate_is_there_at_once(warmup: float | None, decay: str) -> None:
-    assert factor(LRScheduleConfig(warmup_epochs=warmup, decay=decay), 8, STEPS_PER_EPOCH, STEPS)(0) == 1  # type: ignore[arg-type]
+    config = LRScheduleConfig(scaling="linear", warmup_epochs=warmup, decay=decay)  # type: ignore[arg-type]
+    assert factor(config, 8, STEPS_PER_EPOCH, STEPS)(0) == 1
 
 
 def test_without_decay_the_rate_stays() -> None:
-    at = factor(LRScheduleConfig(warmup_epochs=1, decay="none"), 8, STEPS_PER_EPOCH, STEPS)
+    at = factor(LRScheduleConfig(scaling="linear", warmup_epochs=1, decay="none"), 8, STEPS_PER_EPOCH, STEPS)
     assert {at(step) for step in range(STEPS_PER_EPOCH, STEPS + 1)} == {1.0}
 
 
@@ -60,7 +61,7 @@ def test_without_decay_the_rate_stays() -> None:
 @given(st.integers(1, 64), st.integers(0, 9), st.integers(1, 30))
 def test_cosine_ends_at_zero_is_half_in_the_middle_and_falls(n: int, warmup: int, steps_per_epoch: int) -> None:
     steps = EPOCHS * steps_per_epoch
-    at = factor(LRScheduleConfig(warmup_epochs=warmup), n, steps_per_epoch, steps)
+    at = factor(LRScheduleConfig(scaling="linear", warmup_epochs=warmup), n, steps_per_epoch, steps)
     begin = warmup * steps_per_epoch
     assert at(begin) == 1
     assert at(steps) == pytest.approx(0, abs=1e-15)
@@ -74,7 +75,7 @@ def test_cosine_ends_at_zero_is_half_in_the_middle_and_falls(n: int, warmup: int
 
 @pytest.mark.parametrize("n", [1, 4])
 def test_after_the_warm_up_torchs_cosine_agrees(n: int) -> None:
-    config = LRScheduleConfig(base=0.1, warmup_epochs=2)
+    config = LRScheduleConfig(scaling="linear", base=0.1, warmup_epochs=2)
     lr = 0.1 * scale(config, n)
     ours, theirs = (torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=lr) for _ in range(2))
     schedule = LambdaLR(ours, factor(config, n, STEPS_PER_EPOCH, STEPS))
@@ -91,7 +92,7 @@ def test_after_the_warm_up_torchs_cosine_agrees(n: int) -> None:
 
 @pytest.mark.parametrize("milestones", [[0.5, 0.75], [0.75, 0.5], [0.9], []])
 def test_step_decay_multiplies_once_at_each_milestone(milestones: list[float]) -> None:
-    config = LRScheduleConfig(decay="step", milestones=milestones, factor=0.2, warmup_epochs=1)
+    config = LRScheduleConfig(scaling="linear", decay="step", milestones=milestones, factor=0.2, warmup_epochs=1)
     at = factor(config, 4, STEPS_PER_EPOCH, STEPS)
     rate = 1.0
     for step in range(STEPS_PER_EPOCH, STEPS):
@@ -103,7 +104,7 @@ def test_step_decay_multiplies_once_at_each_milestone(milestones: list[float]) -
 
 @pytest.mark.parametrize("left", [1, 3])
 def test_when_replicas_die_the_rate_becomes_that_of_a_run_with_fewer(left: int) -> None:
-    config, count = LRScheduleConfig(warmup_epochs=2, on_failure="rescale"), [4]
+    config, count = LRScheduleConfig(scaling="linear", warmup_epochs=2, on_failure="rescale"), [4]
     at, other = (
         factor(config, 4, STEPS_PER_EPOCH, STEPS, lambda: count[0]),
         factor(config, left, STEPS_PER_EPOCH, STEPS),
@@ -114,7 +115,7 @@ def test_when_replicas_die_the_rate_becomes_that_of_a_run_with_fewer(left: int) 
 
 
 def test_a_warm_up_longer_than_the_run_rises_to_its_end() -> None:
-    at = factor(LRScheduleConfig(warmup_epochs=100), 4, STEPS_PER_EPOCH, STEPS)
+    at = factor(LRScheduleConfig(scaling="linear", warmup_epochs=100), 4, STEPS_PER_EPOCH, STEPS)
     values = [at(step) for step in range(STEPS + 1)]
     assert values[0] == 0.25
     assert values[-1] == 1

@@ -23,7 +23,7 @@ def test_a_fitted_recipe_keeps_its_limits_and_raises_no_doubt():
         assert n * config.lr.base == pytest.approx(min(0.02 * n, 0.08))
         assert config.epochs * math.ceil(shard / config.data.batch_size) >= 40
         assert shard % config.data.batch_size not in range(1, 8)
-        recipe.warn_of_limits(TrainConfig(), config, DIGITS)
+        recipe.warn_of_limits(TrainConfig(), config, DIGITS, n)
 
 
 def test_what_needs_no_fitting_stays():
@@ -76,7 +76,7 @@ def test_large_recipes_fit_the_scales_of_the_papers(name):
         assert n * config.lr.base <= 1.001 * task.recipe.max_lr
         assert size <= 1.6 * max(8, task.recipe.max_global_batch / n)
         assert last == 0 or last >= int(size * (2 / 3 if steps < 40 else 1 / 5))
-        recipe.warn_of_limits(TrainConfig(), config, task)
+        recipe.warn_of_limits(TrainConfig(), config, task, n)
 
 
 def test_the_first_version_of_a_large_recipe_is_not_fitted():
@@ -89,4 +89,4 @@ def test_a_rate_that_was_chosen_for_the_full_batch_is_doubted():
     given = TrainConfig(lr=LRScheduleConfig(base=0.1))
     task = large_task("cifar10")
     with pytest.warns(UserWarning, match="batches shrink to 9 at learning rate 9.6"):
-        recipe.warn_of_limits(given, resolve(given, task, 96), task)
+        recipe.warn_of_limits(given, resolve(given, task, 96), task, 96)

@@ -51,6 +51,7 @@ def test_options_that_a_file_lacks_have_the_values_of_that_time():
     then = yaml.safe_load((RELEASED / "stored_502d5da/dpsgd/config.yaml").read_text())
     then |= {"fit_recipe": False, "fit_to_link": False, "transport": "auto", "evaluate": "all"}
     then["keep_checkpoints"], then["data"]["fraction"], then["clock"]["parameters"] = 2, None, None
+    then["lr"]["warmup_from"] = "base"
     then |= {"recipe_version": 1, "precision": "fp32", "channels_last": False, "compile": False, "checkpoint_gap": 0}
     then["optimizer"]["clip_norm"] = 0
     then["extension"] = None

@@ -43,7 +43,7 @@ Key = tuple[str, int]
 """The implementation and the scale of a group."""
 VARYING_OPTIONS = ("n", "seed", *configuration.RESUMABLE_OPTIONS)
 """Options that may differ between the runs of one implementation."""
-FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base")
+FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base", "lr.warmup_from")
 """Options that may differ between its scales, as they do with a recipe that is fitted to these."""
 WORKLOAD = ("model", "data.dirichlet", "data.fraction", "optimizer.name", "failures")
 """Options that must be equal among the runs that answer a claim."""
@@ -417,6 +417,9 @@ def learning_rate(run: Run) -> Any:
 def peak_learning_rate(run: Run) -> float | None:
     """Return the learning rate after scaling and warmup, or None if it is not recorded."""
     scaling = configuration.flat(run.config).get("lr.scaling", "linear")
+    if scaling == "effective":
+        recorded = run.info.get("peak_lr")
+        return recorded if isinstance(recorded, float) else None
     if scaling == "neighbors" and run.has_graph:
         # The graph decides the factor, so only the records know it.
         peak = float(np.fmax.reduce(run.values("lr")))

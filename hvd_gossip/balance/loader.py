@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from hvd_gossip.balance.mistakes import Mistakes, checksum_of_subset
+from hvd_gossip.balance.mistakes import Lengths, Mistakes, check_rest, check_subsets, checksum_of_subset
 from hvd_gossip.balance.monitor import OBSTACLES, Obstacle, Remedy, training
 from hvd_gossip.balance.order import GlobalSampler, Pass
 from hvd_gossip.balance.pace import Pace, TimedIndices, timed_collate
@@ -104,14 +104,16 @@ class BalancedLoader:
         shares: A fixed batch size for each rank, which makes runs reproducible. Their mean must be `batch_size`.
         multiple_of: A number that divides all shares, such as 2 for mixup or 8 for tensor cores.
         sampler: A sampler of the whole dataset, such as `WeightedRandomSampler`. It is seeded anew in each epoch.
-        manual_weighting: Whether the script weights its loss without `weight_of`, which turns off that warning.
+        manual_weighting: Whether the script weights its loss without `weight_of`. Otherwise, the shares adapt
+            only once it has asked for a weight.
         **options: Passed to `DataLoader`, such as `num_workers`, `collate_fn` and `pin_memory`.
 
     Attributes:
         sampler: Yields the indices of all ranks, and has `set_epoch`.
 
     Raises:
-        ValueError: On every rank, if an argument is invalid or differs between ranks.
+        ValueError: On every rank, if an argument is invalid or differs between ranks. The loop raises it if the loss
+            has a wrong weight, or none although the shares are unequal.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -172,6 +174,7 @@ class BalancedLoader:
 
         common, seeds, highest, prefetched, subsets = zip(*self._on_all_ranks(check), strict=True)
         check_same(common)
+        check_subsets(subsets)
         if sum(highest) < self._total:
             raise collective_error(
                 f"BalancedLoader: max_batch_size adds up to {sum(highest)}, but a global batch has {self._total} "
@@ -181,9 +184,10 @@ class BalancedLoader:
         self._highest = np.array(highest)
         lowest = np.array(self._fixed or [self._minimum] * self._ranks.size)
         balancer = Balancer(self._total // self._unit, lowest // self._unit, self._highest // self._unit)
-        self._pace = Pace(self._ranks, balancer, self._unit, self._loader.num_workers, max(prefetched))
-        self._mistakes = Mistakes(self._ranks.rank, manual_weighting, self._adapts, max(prefetched))
-        self._mistakes.check_subsets(subsets)
+        lead = max(prefetched)
+        self._lengths = Lengths(self.batch_size, lead)
+        self._mistakes = Mistakes(self._ranks.rank, manual_weighting, self._adapts, self._lengths)
+        self._pace = Pace(self._ranks, balancer, self._unit, self._loader.num_workers, lead, self._mistakes)
         if self._adapts and self._ranks.rank == 0 and 1 < self._unit == self.batch_size:
             warn_user("No share can shrink, because multiple_of equals batch_size. Choose a smaller multiple_of.")
 
@@ -238,22 +242,25 @@ class BalancedLoader:
         """The size of the batch that was fetched last over the mean size of all ranks, or 0 if it is only padding.
 
         This differs from `weight_of` only in a short last batch. Read it before anything fetches the next batch.
+        Otherwise, the shares do not adapt, and every batch gets the weight of a full one.
         """
-        if self._weight is None:
+        if self._weight is None and not self._mistakes.is_ahead:
             raise RuntimeError("loader.weight exists only inside the loop over the loader itself. Use weight_of.")
-        self._ignores_padding = True
         self._note_weight(None)
+        if self._weight is None or self._mistakes.is_ahead:
+            return self.shares[self._ranks.rank] / self.batch_size
+        self._ignores_padding = True
         return self._weight
 
     def _note_weight(self, length: int | None) -> None:
         """Note a call of `weight_of`, or without a length a read of `weight`."""
         if torch.compiler.is_compiling():
             # A graph that read our counters would be compiled again in each step.
-            self._mistakes.note_weight(is_ahead=False)
+            self._mistakes.note_weight()
             return
         current = self.sampler.last_pass
-        self._mistakes.note_weight(is_ahead=length is None and current is not None and current.batches > 1)
-        self._mistakes.check_length(length)
+        self._mistakes.note_weight(current.batches if current and length is None else 0)
+        self._lengths.note_call(length)
         # A script that keeps the weights itself may read them long before it trains.
         if not self._manual_weighting:
             self._pace.note_weight(length)
@@ -273,6 +280,7 @@ class BalancedLoader:
     @property
     def epoch(self) -> int:
         """The current epoch. It advances when a pass ends, or with the next pass if the script has stopped earlier."""
+        self.sampler.is_epoch_loaded = False
         return self.sampler.epoch
 
     @epoch.setter
@@ -296,6 +304,7 @@ class BalancedLoader:
             for batch in self._load(indices):
                 part = parts.popleft()
                 self._weight = part.weight
+                self._lengths.note_batch(batch)
                 self.sampler.count_batch(current, part.end)
                 yield batch
                 if current is not self.sampler.last_pass:
@@ -326,8 +335,8 @@ class BalancedLoader:
         if self._ranks.world and self._ranks.world.is_freed:
             raise collective_error("hvd.shutdown() was called after this BalancedLoader was created. Create it again.")
         sampler = self.sampler
-        reports = self._ranks.allgather((sampler.plans(), self._pace.count, training.obstacle))
-        plans, counts, obstacles = zip(*reports, strict=True)
+        own = (sampler.plans(), self._pace.count, training.obstacle, self._mistakes.finding(), sampler.is_epoch_loaded)
+        plans, counts, obstacles, findings, are_loaded = zip(*self._ranks.allgather(own), strict=True)
         for obstacle in obstacles:
             if message := self._refusal(obstacle):
                 raise collective_error(message)
@@ -335,12 +344,14 @@ class BalancedLoader:
         next_plans, current_plans = zip(*plans, strict=True)
         agreed = next_plans if next_plans.count(next_plans[0]) == len(plans) else current_plans
         check_same(agreed)
+        if agreed[0]["the loaded position"] and any(are_loaded):
+            check_rest(sampler, self._total if self.drop_last else 1)
         current = sampler.begin_pass(agreed[0])
         order = self._draw_order()
         self._weight = None
-        self._mistakes.check_order(sampler, self.dataset)
-        self._mistakes.check_rest(sampler, self._total if self.drop_last else 1)
+        self._mistakes.begin_pass(sampler, self.dataset)
         self._pace.begin_pass(max(counts), self._adapts)
+        self._mistakes.judge(findings, self._pace.shares)
         return current, order
 
     def _draw_order(self) -> np.ndarray:
@@ -380,7 +391,7 @@ class BalancedLoader:
                 # Every rank has to take the step. If padding counts, no sample should get all of its weight.
                 first = 0 if self._ignores_padding else self._minimum * np.count_nonzero(counts[:rank] == 0)
                 own = order.take(range(first, first + self._minimum), mode="wrap")
-            self._mistakes.lengths.append(len(own))
+            self._lengths.recent.append(len(own))
             yield own.tolist()
 
     def _divide_rest(self, total: int, shares: np.ndarray) -> np.ndarray:
@@ -394,8 +405,8 @@ class BalancedLoader:
     def _end_batch(self, current: Pass, part: Part) -> None:
         if message := self._refusal(training.obstacle):
             raise ValueError(message)
+        self._mistakes.check_loop(current, self._pace.count + 1)
         self._pace.end_batch(part.shares, self._adapts)
-        self._mistakes.check_loop(current, self._pace.count)
         training.shares = self._pace.shares
         training.loader_remedy = Remedy.CHANGE_SHARES if self._fixed else self._pace.remedy(self._highest)
 
@@ -406,8 +417,8 @@ class BalancedLoader:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let the next pass continue from a state, with any number of ranks. All ranks must call this.
 
-        A state from an epoch's last step leaves an empty pass. Call `set_epoch` before each pass, so that the loader
-        knows whether your loop is still in that epoch or in the next one.
+        Call `set_epoch` before each pass. After a state from an epoch's last step, the loader cannot know otherwise
+        whether your loop is still in that epoch or in the next one, and the pass raises a ValueError.
 
         Raises:
             ValueError: If it is not the state of a loader, or was saved within an epoch that had another order.

@@ -117,6 +117,7 @@ class Training:
             pass, because a prefetcher ends that before the script does.
         shares: The shares of that loader.
         last_order: What identifies the order of the last pass, and the number of steps before it.
+        is_weighted: Whether the script has asked any loader for a weight, since the newest optimizer or hook began.
     """
 
     is_timed: bool = False
@@ -129,6 +130,7 @@ class Training:
     loader_remedy: Remedy | None = None
     shares: np.ndarray | None = None
     last_order: tuple[object, int] = (None, 0)
+    is_weighted: bool = False
 
 
 training = Training()
@@ -172,6 +174,7 @@ class StepMonitor:
         training.is_timed = True
         training.obstacle = obstacle
         training.last_order = (None, 0)
+        training.is_weighted = False
         training.shares = None
         training.loader_remedy = None
         self._obstacle = obstacle

@@ -48,7 +48,7 @@ class GlobalSampler(Sampler[int]):
         position: The number of samples up to the end of the last global batch.
         last_pass: The last pass, unless it has run to its end.
         is_epoch_chosen: Whether the script has set the epoch since the last batch.
-        is_epoch_loaded: Whether the epoch comes from a state, and the script has not set one since.
+        is_epoch_loaded: Whether the epoch comes from a state, and the script has neither set nor read it since.
         has_drawn_seed: Whether the seed comes from a generator, which may differ between ranks and between runs.
     """
 

@@ -15,17 +15,18 @@ from typing import Any
 
 import numpy as np
 
+from hvd_gossip.balance.mistakes import MAX_LEAD, Mistakes
 from hvd_gossip.balance.monitor import SLOW_FACTOR, Remedy, training
 from hvd_gossip.balance.shares import WINDOWS, Balancer, BatchTimes
 from hvd_gossip.comm.transport.maxima import JobMaxima, PendingMaxima
 from hvd_gossip.utils.timer import Blocked, Reading, timer
 
-__all__ = ["MAX_LEAD", "REPORTED_EVERY", "Pace", "TimedIndices", "timed_collate"]
+__all__ = ["REPORTED_EVERY", "Pace", "TimedIndices", "timed_collate"]
 
 REPORTED_EVERY = 4
 """After this many batches, each rank reads the last reports and sends a new one."""
-MAX_LEAD = 64
-"""A script that fetches more batches before it trains is skipping them."""
+REPORTED_IF_FIXED = 128
+"""With fixed shares, the reports serve only to find mistakes, and end after this many batches."""
 SINGLY_TIMED = 32
 """The first batches are timed one by one, which adapts sooner. Later a lap is a whole step, since frameworks that wait
 for all ranks between the passes of a step show a slow rank only in its last pass."""
@@ -103,6 +104,7 @@ class Pace:
         balancer: Decides the shares, in units of `unit` samples.
         workers: The number of this rank's workers.
         prefetched: The most batches that any rank's workers load in advance.
+        mistakes: Adds its finding to each report, and says whether the shares may change.
 
     Attributes:
         shares: The batch size of each rank. It is replaced, and never changed in place.
@@ -110,7 +112,11 @@ class Pace:
         changed_at: The number of the first batch that gets these shares.
     """
 
-    def __init__(self, ranks: JobMaxima, balancer: Balancer, unit: int, workers: int, prefetched: int) -> None:
+    def __init__(
+        self, ranks: JobMaxima, balancer: Balancer, unit: int, workers: int, prefetched: int, mistakes: Mistakes
+    ) -> None:
+        self._mistakes = mistakes
+        self._may_change = True
         self._ranks = ranks
         self._balancer = balancer
         self._unit = unit
@@ -184,16 +190,24 @@ class Pace:
 
     def _count_batch(self, adapts: bool) -> None:
         self.count += 1
-        if adapts and self.count % REPORTED_EVERY == 0:
+        if self.count % REPORTED_EVERY == 0 and (adapts or self.count <= REPORTED_IF_FIXED):
             with Blocked():
-                self._exchange_reports()
+                self._read_reports(adapts)
+                if adapts or self.count < REPORTED_IF_FIXED:
+                    self._send_report()
 
-    def _exchange_reports(self) -> None:
-        if self._reports:
-            reports = self._reports.wait().reshape(self._ranks.size, -1)
-            self._is_balanced = reports[:, 2].max() < SLOW_FACTOR * reports[:, 2].min()
-            if self._balancer.update(reports):
-                self._change_shares()
+    def _read_reports(self, adapts: bool) -> None:
+        if self._reports is None:
+            return
+        table = self._reports.wait().reshape(self._ranks.size, -1)
+        self._reports = None
+        reports = table[:, :-1]
+        self._may_change = self._mistakes.judge(table[:, -1].tolist(), self.shares)
+        self._is_balanced = reports[:, 2].max() < SLOW_FACTOR * reports[:, 2].min()
+        if adapts and self._may_change and self._balancer.update(reports):
+            self._change_shares()
+
+    def _send_report(self) -> None:
         if self.count > self._disk_expires_at:
             self._disk_seconds_per_sample = 0.0
         while self._laps and not math.isnan(self._laps[0].end.computation):
@@ -203,8 +217,8 @@ class Pace:
             # A thread's first lap may have begun before the first step.
             if not math.isnan(seconds):
                 self._times.add(seconds)
-        table = np.zeros((self._ranks.size, 1 + len(WINDOWS)), np.float32)
-        table[self._ranks.rank] = self._times.report()
+        table = np.zeros((self._ranks.size, 2 + len(WINDOWS)), np.float32)
+        table[self._ranks.rank] = [*self._times.report(), self._mistakes.finding()]
         self._reports = self._ranks.start(table.ravel())
 
     def _change_shares(self) -> None:
@@ -226,7 +240,7 @@ class Pace:
         """Return what is left to do about slow ranks, given the largest share of each rank."""
         if len(self._times.seconds) < 2 * WINDOWS[1]:
             return Remedy.WAIT
-        if self._is_balanced:
+        if self._is_balanced or not self._may_change:
             return Remedy.NONE
         is_at_limit = (self.shares == highest)[self.shares == self.shares.max()].all()
         return Remedy.RAISE_LIMIT if is_at_limit else Remedy.REPLACE_HOSTS

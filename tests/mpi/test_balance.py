@@ -15,7 +15,14 @@ from code_blocks import examples
 from mean_scripts import loss_of, network, pretend_nodes, sgd
 from pretended_cuda import pretended_cuda
 from torch.nn.utils import parameters_to_vector
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset, WeightedRandomSampler
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    Subset,
+    WeightedRandomSampler,
+)
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.balance import mistakes, monitor, pace
@@ -158,13 +165,18 @@ def test_a_loop_that_sets_the_epoch_resumes_from_every_step(drop_last, counts_st
 
 
 @pytest.mark.parametrize(("drop_last", "done", "left"), [(False, 2, 1), (False, 3, 0), (True, 1, 1), (True, 2, 0)])
-def test_an_empty_rest_of_an_epoch_is_warned_unless_the_epoch_is_set(recwarn, drop_last, done, left):
+def test_an_empty_rest_of_an_epoch_is_refused_until_the_script_knows_the_epoch(drop_last, done, left):
     loader = hvd.BalancedLoader(range(5 * hvd.size()), 2, drop_last=drop_last, manual_weighting=True)
     states = [loader.state_dict() for _ in loader]
     loader.load_state_dict(states[done - 1])
+    if not left:
+        # A log line on one rank does not count.
+        assert hvd.rank() != 1 or loader.epoch == 0
+        with pytest.raises(ValueError, match=r"after the last batch of epoch 0.*set_epoch"):
+            list(loader)
+        assert loader.state_dict() == states[done - 1]
+        assert loader.epoch == 0
     assert [len(list(loader)), len(list(loader))] == [left, len(loader)]
-    expected = [mistakes.EMPTY_PASS.format(0, 1)] * (not left and hvd.rank() == 0)
-    assert [str(warning.message) for warning in recwarn] == expected
 
 
 def test_ranks_that_break_one_batch_apart_meet_in_the_next_pass(clock):
@@ -345,12 +357,48 @@ def test_an_older_optimizer_is_refused_only_if_it_steps():
         next(batches)
 
 
-def test_a_script_that_forgets_the_weight_is_warned_once(recwarn):
-    loader = hvd.BalancedLoader(range(99), 4)
+def unequal_shares():
+    return [4, *[8] * (hvd.size() - 2), 12]
+
+
+def step_through(batches, clock, weigh=lambda batch: None):
+    for batch in batches:
+        weigh(batch)
+        clock.seconds += slowness() * len(batch[0] if isinstance(batch, list) else batch)
+        monitor.training.steps += 1
+
+
+@several_ranks
+def test_the_shares_adapt_only_once_the_loss_is_weighted(clock, recwarn):
+    loader = hvd.BalancedLoader(range(30 * 8 * hvd.size()), 8)
     assert len(list(loader)) == len(loader)
-    assert ["loader.weight was not read" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+    assert not recwarn, "a pass without steps needs no weights"
+    step_through(loader, clock)
+    assert loader.shares == [8] * hvd.size()
+    assert [str(warning.message) for warning in recwarn] == [mistakes.UNWEIGHTED] * (hvd.rank() == 0)
     with pytest.raises(RuntimeError, match="inside the loop"):
         _ = loader.weight
+    step_through(loader, clock, lambda batch: loader.weight)
+    assert loader.shares[-1] < 8
+
+
+@several_ranks
+@pytest.mark.parametrize(("batches", "steps"), [(2, 2), (99, 8)])
+def test_unequal_shares_without_weights_stop_all_ranks(clock, batches, steps):
+    loader = hvd.BalancedLoader(range(batches * 8 * hvd.size()), 8, shares=unequal_shares())
+    with pytest.raises(ValueError, match="the shares are unequal, but the loss is not weighted"):
+        step_through(chain(loader, loader), clock)
+    assert monitor.training.steps == steps
+
+
+@several_ranks
+@pytest.mark.parametrize("manual_weighting", [False, True])
+def test_one_of_two_zipped_loaders_gives_the_weight(clock, manual_weighting):
+    dataset = range(20 * 8 * hvd.size())
+    first = hvd.BalancedLoader(dataset, 8, shares=unequal_shares())
+    second = hvd.BalancedLoader(dataset, 8, shares=unequal_shares(), manual_weighting=manual_weighting)
+    step_through(zip(first, second, strict=True), clock, lambda pair: manual_weighting or second.weight)
+    assert monitor.training.steps == 20
 
 
 def take_steps(clock, seconds, batches=None, **options):
@@ -564,10 +612,13 @@ def test_a_prefetcher_trains_the_model_of_one_process(clock, prefetch):
     torch.testing.assert_close(model.state_dict(), single.state_dict())
 
 
-def test_the_weight_of_the_last_fetch_warns_behind_a_prefetcher(recwarn):
-    loader = hvd.BalancedLoader(range(999), 8)
-    assert [loader.weight for _ in islice(ahead(loader), 2)] == [1, 1]
-    assert ["fetches ahead" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+def test_the_weight_of_the_last_fetch_keeps_the_shares_equal_behind_a_prefetcher(clock, recwarn):
+    loader = hvd.BalancedLoader(range(30 * 8 * hvd.size() + 1), 8)
+    weights = []
+    step_through(ahead(chain(loader, loader)), clock, lambda batch: weights.append(loader.weight))
+    assert weights == [1] * 62
+    assert loader.shares == [8] * hvd.size()
+    assert [str(warning.message) for warning in recwarn] == [mistakes.PREFETCHED] * (hvd.rank() == 0)
 
 
 def test_weight_of_does_not_compile_again_in_each_step():
@@ -679,29 +730,57 @@ def test_waits_between_the_passes_of_a_step_do_not_hide_a_slow_rank(clock):
 
 
 @several_ranks
-def test_arguments_that_cannot_be_meant_are_warned(recwarn):
-    loader = hvd.BalancedLoader([(0, 1)] * 99, 8, drop_last=True, multiple_of=8)
-    assert {loader.weight_of(len(pair)) for pair in loader} == {0.25}
-    expected = ["No share can shrink", "weight_of got 2"] * (hvd.rank() == 0)
-    assert [str(warning.message).partition(",")[0] for warning in recwarn] == expected
+def test_shares_that_cannot_shrink_are_warned(recwarn):
+    hvd.BalancedLoader(range(99), 8, multiple_of=8)
+    assert ["No share can shrink" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+
+
+def pairs(batches):
+    return [(0, 1)] * (batches * 8 * hvd.size())
+
+
+@pytest.mark.parametrize("calls", [1, 2])
+def test_the_weight_of_the_length_of_a_pair_stops_all_ranks(clock, calls):
+    loader = hvd.BalancedLoader(pairs(99), 8)
+    with pytest.raises(ValueError, match="weight_of always gets 2, which is not"):
+        step_through(loader, clock, lambda pair: [loader.weight_of(len(pair)) for _ in range(calls)])
+    assert monitor.training.steps == 8
 
 
 @several_ranks
-@pytest.mark.parametrize("is_constant", [False, True])
-def test_the_weight_of_a_constant_length_is_warned_once_the_shares_have_moved(clock, recwarn, is_constant):
-    loader = hvd.BalancedLoader(range(120 * 8 * hvd.size()), 8)
-    for batch in loader:
-        loader.weight_of(8 if is_constant else len(batch))
-        clock.seconds += slowness() * len(batch)
-    expected = ["weight_of got 8"] * (is_constant and hvd.rank() == 0)
-    assert [str(warning.message).partition(",")[0] for warning in recwarn] == expected
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_the_weight_of_batch_size_stops_all_ranks_once_the_shares_differ(clock, is_fixed):
+    loader = hvd.BalancedLoader(pairs(120), 8, shares=unequal_shares() if is_fixed else None)
+    with pytest.raises(ValueError, match="weight_of always gets 8, which is not"):
+        step_through(loader, clock, lambda pair: loader.weight_of(8))
+    assert len(set(world.current().allgather(monitor.training.steps))) == 1
+
+
+@several_ranks
+@pytest.mark.parametrize("is_fixed", [False, True])
+@pytest.mark.parametrize(
+    "lengths",
+    [
+        pytest.param(lambda labels: [len(labels)], id="whole"),
+        pytest.param(lambda labels: map(len, labels.split(2)), id="micro-batches as long as the pair"),
+        pytest.param(lambda labels: map(len, labels.split(8)), id="micro-batches of batch_size"),
+        pytest.param(lambda labels: [2 * len(labels)], id="two views"),
+        pytest.param(lambda labels: [len(labels) - 1], id="a dropped sample"),
+    ],
+)
+def test_right_weights_of_other_lengths_are_accepted(clock, lengths, is_fixed):
+    loader = hvd.BalancedLoader(pairs(140), 8, multiple_of=2, shares=unequal_shares() if is_fixed else None)
+    step_through(loader, clock, lambda pair: [loader.weight_of(length) for length in lengths(pair[1])])
+    assert monitor.training.steps == 140
+    assert loader.shares[-1] != 8
 
 
 @several_ranks
 @pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
-def test_a_subset_that_differs_between_ranks_is_warned(recwarn, kind):
-    hvd.BalancedLoader(Subset(range(99), kind(range(40))), 8)
-    assert not recwarn
+def test_a_subset_that_differs_between_ranks_is_refused(kind):
+    same = kind(range(40)) if hvd.rank() else np.arange(40, dtype=np.int32)
+    hvd.BalancedLoader(Subset(range(99), same), 8)
     shard = Subset(range(99), kind(range(hvd.rank(), 80, hvd.size())))
-    hvd.BalancedLoader(Subset(shard, range(16)), 8)
-    assert ["other indices on rank 1" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+    for dataset in (shard, Subset(shard, range(16)), ConcatDataset([range(9), shard])):
+        with pytest.raises(ValueError, match="other indices on rank 1 than on rank 0"):
+            hvd.BalancedLoader(dataset, 8)

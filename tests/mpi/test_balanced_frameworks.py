@@ -131,10 +131,12 @@ def warnings_of(action):
     return hvd.broadcast_object([str(warning.message) for warning in found])
 
 
-def test_a_weight_that_counts_twice_is_warned():
+@pytest.mark.parametrize("shares", [None, [6, 2]])
+@pytest.mark.filterwarnings("ignore:This Trainer lets the model")
+def test_a_weight_that_may_count_twice_needs_equal_shares(clock, shares):  # noqa: F811
     from transformers import Trainer
 
-    loader = hvd.BalancedLoader(TEXTS, 4)
+    loader = hvd.BalancedLoader(TEXTS * 4, 4, shares=shares)
 
     class Twice(Trainer):
         def get_train_dataloader(self):
@@ -142,9 +144,16 @@ def test_a_weight_that_counts_twice_is_warned():
 
         def compute_loss(self, model, inputs, **options):
             monitor.training.steps += 1
+            clock.seconds += len(inputs["labels"]) * (1, 3)[hvd.rank()]
             return super().compute_loss(model, inputs, **options) * loader.weight_of(len(inputs["labels"]))
 
-    assert mistakes.TRAINER in warnings_of(Twice(tiny_gpt2(), arguments(max_steps=2), train_dataset=TEXTS).train)
+    trainer = Twice(tiny_gpt2(), arguments(max_steps=20), train_dataset=TEXTS)
+    if shares:
+        with pytest.raises(ValueError, match="a weight may count twice"):
+            trainer.train()
+    else:
+        assert mistakes.TRAINER in warnings_of(trainer.train)
+        assert loader.shares == [4, 4]
 
 
 @pytest.mark.parametrize("follows_recipe", [True, False])

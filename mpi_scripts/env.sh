@@ -4,8 +4,6 @@
 #
 # Environment variables, all optional. Variables of Open MPI that are already set keep their values.
 #   HVD_GOSSIP_VENV          as in setup.sh
-#   HVD_GOSSIP_ONE_MACHINE   1 if all ranks run on this machine: Open MPI's wheel then does not search for networks, and
-#                            a job starts a second sooner
 _hvd_gossip_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck disable=SC1091
 . "${HVD_GOSSIP_VENV:-$_hvd_gossip_root/.venv}/bin/activate"
@@ -22,9 +20,6 @@ export PRTE_MCA_hwloc_default_binding_policy="${PRTE_MCA_hwloc_default_binding_p
 export OMPI_MCA_rmaps_base_oversubscribe="${OMPI_MCA_rmaps_base_oversubscribe:-1}"
 export OMPI_MCA_hwloc_base_binding_policy="${OMPI_MCA_hwloc_base_binding_policy:-none}"
 export OMPI_MCA_mpi_yield_when_idle="${OMPI_MCA_mpi_yield_when_idle:-1}"
-if [ "${HVD_GOSSIP_ONE_MACHINE:-0}" = 1 ] && [ "$(cat "$VIRTUAL_ENV/.mpi" 2>/dev/null)" = openmpi ]; then
-  export OMPI_MCA_pml="${OMPI_MCA_pml:-ob1}" OMPI_MCA_btl="${OMPI_MCA_btl:-self,sm}"
-fi
 # With Slurm's default, `srun` lets some ranks send messages to others that are still in MPI_Init, and end there.
 export SLURM_PMIX_FENCE="${SLURM_PMIX_FENCE:-ring}"
 # The ranks of a node share its cores: one thread for each rank by default.

@@ -15,7 +15,7 @@ runs=${HVD_GOSSIP_RUNS:-runs/quickstart}
 
 bash "$here/setup.sh" --horovod-later
 # shellcheck disable=SC1091
-HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
+. "$here/env.sh"
 
 # Remove the run folders of an earlier quick start, and nothing else.
 for name in allreduce default ring; do rm -rf -- "${runs:?}/$name"; done

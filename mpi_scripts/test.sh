@@ -39,7 +39,7 @@ exchange=(tests/mpi/test_{dist_graph,neighbor,shared,compression_dtypes,hierarch
 
 bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # shellcheck disable=SC1091
-HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
+. "$here/env.sh"
 # Some tests train with these frameworks, and are skipped without them.
 [ "$parts" = quick ] || pip install -qq --disable-pip-version-check accelerate datasets lightning transformers &
 # timm imports torchvision, whose wheel may not fit this build of PyTorch, and would then break transformers. Both go

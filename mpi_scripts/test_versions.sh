@@ -43,7 +43,7 @@ install() {
   fi
   export HVD_GOSSIP_VENV=$work/venv HVD_GOSSIP_PYTHON=$1 HVD_GOSSIP_TORCH=$torch HVD_GOSSIP_HOROVOD=0
   bash mpi_scripts/setup.sh --horovod-later &&
-    HVD_GOSSIP_ONE_MACHINE=1 . mpi_scripts/env.sh &&
+    . mpi_scripts/env.sh &&
     # uv resolves old versions in seconds. The exact version keeps the build of PyTorch that is installed.
     pip install -qq --disable-pip-version-check uv &&
     packages+=("$(pip list --format=freeze | grep '^torch==')") &&

@@ -9,7 +9,7 @@ from typing import Any
 
 from hvd_gossip.comm.collectives import timeline
 from hvd_gossip.comm.collectives.process_set import add_process_sets, prepare_global_set
-from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime import ports, world
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.comm.transport.torch_group import keep_launch_order
@@ -42,6 +42,8 @@ __all__ = [
     "start_timeline",
     "stop_timeline",
 ]
+
+ports.close_early()
 
 
 def init(

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-from hvd_gossip.comm.runtime import launcher, process
+from hvd_gossip.comm.runtime import launcher, ports, process
 from hvd_gossip.comm.runtime.network import has_rdma
 from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
 from hvd_gossip.utils.compiled import load_library
@@ -54,8 +54,11 @@ def __getattr__(name: str) -> Any:
     return getattr(_module or load(), name)
 
 
-def load() -> Any:
+def load(adds_no_ranks: bool = False) -> Any:
     """Return `mpi4py.MPI`.
+
+    Args:
+        adds_no_ranks: Whether it is known that a fault-tolerant job replaces no ranks. New ranks need TCP.
 
     Raises:
         MissingLibraryError: there is no MPI; says what to do.
@@ -65,6 +68,10 @@ def load() -> Any:
         return _module
     try:
         launcher.forget_inherited_rank()
+        # The script may have chosen a transport since `ports.close_early`.
+        ports.restore_variables()
+        if adds_no_ranks or not launcher.is_fault_tolerant():
+            ports.close()
         with launcher.writable_temporary_folder():
             _module = start_with_all_ranks() if launcher.is_fault_tolerant() else _start()
     except MissingLibraryError:
@@ -72,6 +79,9 @@ def load() -> Any:
     except (ImportError, RuntimeError) as error:
         reason = str(error).strip().rpartition("\n")[2]
         raise MissingLibraryError(f"no MPI library can be loaded ({reason}): {cure(error)}") from None
+    finally:
+        ports.restore_variables()
+    ports.keep_nccl_local()
     _can_signal_job = launcher.can_signal_job()
     launcher.keep_rank_from_children()
     os.register_at_fork(after_in_child=_note_fork)

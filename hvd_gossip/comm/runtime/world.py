@@ -279,6 +279,7 @@ def _start(comm: Intracomm | None, on_failure: str) -> World:
     global _current
     if on_failure == "replace":
         launcher.allow_tcp()
+    MPI.load(adds_no_ranks=on_failure == "continue")
     shutdown.end_job_on_uncaught_error()
     check_communicator(comm)
     spec_string.check_choice("on_failure", on_failure, ON_FAILURE)

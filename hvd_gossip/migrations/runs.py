@@ -5,6 +5,7 @@ Migrations work on what has been read: opening a folder changes none of its file
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ __all__ = [
     "UNFITTED_ADA",
     "Conventions",
     "conventions_of",
+    "counts_whole_models",
     "current_manifest",
     "current_options",
     "current_record",
@@ -120,6 +122,11 @@ def earlier_recipe(recipe: Mapping[str, Any], version: int | None) -> Values:
         # The large tasks got both limits together.
         values["max_lr"] = None
     return values
+
+
+def counts_whole_models(about: Mapping[str, Any]) -> bool:
+    """Return whether a run counted one model for each neighbor on dense lattices, as releases up to 0.5.0 did."""
+    return bool(re.match(r"0\.[0-5]\.", str(about.get("versions", {}).get("hvd_gossip"))))
 
 
 def current_record(record: Values) -> Values:

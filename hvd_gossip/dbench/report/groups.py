@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,6 +22,7 @@ from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.dbench.tuning import best_rate, edge_note
 from hvd_gossip.graphs import GRAPHS
 from hvd_gossip.graphs.fitted_ada import dense_start
+from hvd_gossip.migrations.runs import counts_whole_models
 from hvd_gossip.train import config as configuration, recipe
 
 __all__ = [
@@ -48,8 +48,7 @@ FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base", "lr.warmup_from")
 WORKLOAD = ("model", "data.dirichlet", "data.fraction", "optimizer.name", "failures")
 """Options that must be equal among the runs that answer a claim."""
 LATTICES = ("ada", "ada_feedback", "ring_lattice", "complete")
-BEFORE_SLICES = re.compile(r"0\.[0-5]\.")
-"""Graphs that may travel in slices, and the versions in which they did not."""
+"""Graphs that may travel in slices."""
 
 
 @dataclass(frozen=True)
@@ -435,7 +434,7 @@ def describe_graphs(groups: Sequence[Group]) -> list[str]:
         group.implementation: None
         for group in groups
         for run in group.runs
-        if group.graph_name in LATTICES and BEFORE_SLICES.match(str(run.info.get("versions", {}).get("hvd_gossip")))
+        if group.graph_name in LATTICES and counts_whole_models(run.info)
     }
     notes = {
         "the spectral gap of an unregistered graph is unknown, unless you pass its file with --extension": unknown,

@@ -259,15 +259,17 @@ def test_a_state_that_is_saved_right_after_freezing_goes_on_as_the_original(here
     assert torch.equal(twin.weight, model.weight)
 
 
-def test_a_rollback_that_leaves_nan_in_the_algorithm_is_told(here, recwarn):
+@pytest.mark.filterwarnings("ignore:rank .* not finite")
+def test_a_rollback_that_leaves_nan_in_the_algorithm_is_refused(here):
     optimizer = distribute(model := line(), 1.0, algorithm="gradient_tracking")
     state = copy.deepcopy(optimizer.state_dict())
     (np.nan * model.weight.sum()).backward()
     optimizer.step()
     model.weight.data.zero_()
-    train(model, optimizer)
-    model.weight.data.zero_()
+    if here.size > 1:
+        with pytest.raises(RuntimeError, match="finite again"):
+            train(model, optimizer)
+        assert model.weight.item() == 0
     optimizer.load_state_dict(state)
     train(model, optimizer)
     assert model.weight.item() == 1
-    assert sum("finite again" in str(warning.message) for warning in recwarn) == (here.size > 1)

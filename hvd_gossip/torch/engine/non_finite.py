@@ -65,10 +65,11 @@ class FiniteCheck:
     def begin(self, exchanges_gradients: bool, state: State) -> None:
         """Look at the parameters, and at this rank's gradients if they enter the algorithm's state now."""
         if self._is_rolled_back() and exchanges_gradients and not is_finite(state):
-            warn_user(
-                "The parameters are finite again, but the algorithm's state is not, and will corrupt them in this "
-                "step. Load the optimizer state too, on all ranks.",
-                RuntimeWarning,
+            # A script that catches the error has to get it again.
+            self._is_done = True
+            raise RuntimeError(
+                "The parameters are finite again, but the algorithm's state is not, and would corrupt them in this "
+                "step. Load the optimizer state too, on all ranks."
             )
         if not self._is_done:
             self._old_parameters = [first_number(parameter) for parameter in self._ends]

@@ -24,6 +24,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
+from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Reducer
@@ -32,7 +33,19 @@ from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.timer import Blocked
 
-__all__ = ["Action", "Agreement", "Call", "Clipping", "Flags", "Intent", "Step", "Tally", "decide", "may_leave"]
+__all__ = [
+    "Action",
+    "Agreement",
+    "Call",
+    "Clipping",
+    "Flags",
+    "Intent",
+    "Mistakes",
+    "Step",
+    "Tally",
+    "decide",
+    "may_leave",
+]
 
 
 class Intent(Enum):
@@ -69,6 +82,8 @@ class Step(NamedTuple):
         overflow: whether that has found an overflow.
         unscale: divides the gradients by the loss scale, if that has not been done.
         clipping: what it has clipped without calling `synchronize`.
+        has_short_group: whether it has clipped its own gradients where other steps clip the mean.
+        has_replaced_mean: whether it has clipped several means, and then replaced the last one.
     """
 
     replica: int | None = None
@@ -77,6 +92,8 @@ class Step(NamedTuple):
     overflow: bool = False
     unscale: Callable[[], object] = lambda: None
     clipping: Clipping | None = None
+    has_short_group: bool = False
+    has_replaced_mean: bool = False
 
 
 class Flags(NamedTuple):
@@ -87,22 +104,30 @@ class Flags(NamedTuple):
         is_before_step: it has not reached the step.
         has_own: it has a gradient that is not averaged yet.
         is_outdated: that has changed since copies of it were sent.
+        has_edited: its own gradient may have changed since its last backward pass.
+        has_asked: its script has called `synchronize` for the last mean.
         holds_mean: it has the last mean, which the script may have edited.
         has_discarded: it has discarded the last mean.
         has_waited: its script has not seen the last mean, which was taken for other ranks.
         has_scaler: as in `Step`.
         overflow: as in `Step`.
+        has_short_group: as in `Step`.
+        has_replaced_mean: as in `Step`.
     """
 
     reads: bool = False
     is_before_step: bool = False
     has_own: bool = False
     is_outdated: bool = False
+    has_edited: bool = False
+    has_asked: bool = False
     holds_mean: bool = False
     has_discarded: bool = False
     has_waited: bool = False
     has_scaler: bool = False
     overflow: bool = False
+    has_short_group: bool = False
+    has_replaced_mean: bool = False
 
 
 class Tally(NamedTuple):
@@ -122,6 +147,22 @@ class Tally(NamedTuple):
     clipping_differs: bool = False
     kinds: Sequence[bool] = ()
     checksum: int = 0
+
+
+class Mistakes(NamedTuple):
+    """What forbids a step. It is the same on all ranks.
+
+    Attributes:
+        edited: a parameter whose gradient was edited in a way that does not carry over to the mean.
+        uses_mean_as_own: whether the scripts treat a mean that they have not asked for as their own gradient.
+        uneven_clipping: the clipping of each rank, if only some of them have clipped the mean.
+        has_short_group: as in `Step`.
+    """
+
+    edited: Tensor | None
+    uses_mean_as_own: bool
+    uneven_clipping: list[Clipping | None]
+    has_short_group: bool
 
 
 class Action(Enum):
@@ -170,8 +211,8 @@ class Agreement:
         factor: of the mean, which is n for a sum and otherwise 1.
 
     Attributes:
-        has_edited_apart: whether ranks have ever made different edits to a mean that their scripts had not asked for.
-        uneven_clipping: that of each rank, in the first step in which only some of them have clipped the mean.
+        reducer: takes the means.
+        edits: checks what the script does to the gradients.
     """
 
     def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork, factor: int) -> None:
@@ -180,8 +221,9 @@ class Agreement:
         # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network, partial(Rounds, world, network))
-        self.has_edited_apart = False
-        self.uneven_clipping: list[Clipping | None] = []
+        self.edits = EditCheck(self.reducer.buckets, self._ranks)
+        self._edited: Tensor | None = None
+        self._has_edited_apart = False
         self._traffic = network.traffic
         self._holds_mean = False
         self._has_asked = False
@@ -201,6 +243,7 @@ class Agreement:
     def discard(self) -> None:
         """Note that the script resets the gradients."""
         self.reducer.forget_gradients()
+        self.edits.forget()
         if self._holds_mean:
             self._has_discarded = True
             self._give_up_mean()
@@ -224,6 +267,7 @@ class Agreement:
         self._holds_mean = False
         if tentative and tentative.undo():
             return True
+        self.edits.forget()
         for parameter in self._parameters if self._factor != 1 else ():
             if parameter.grad is not None:
                 parameter.grad.div_(self._factor)
@@ -238,8 +282,8 @@ class Agreement:
         self._has_asked = call.intent is Intent.SYNCHRONIZE
         return not tally.scales_differ
 
-    def step(self, step: Step, scale: float) -> Tally:
-        """Give all ranks the same unscaled gradients, and return the last tally."""
+    def step(self, step: Step, scale: float) -> tuple[Tally, Mistakes]:
+        """Give all ranks the same unscaled gradients. Return the last tally, and the mistakes since the last step."""
         call = Call("optimizer.step", Intent.STEP, scale)
         tally = self._meet(call, step)
         while not may_leave(tally, call.intent):
@@ -247,8 +291,15 @@ class Agreement:
                 step.unscale()
                 call = call._replace(scale=1.0)
             tally = self._meet(call, step)
-        if tally.clipping_differs and not self.uneven_clipping:
-            self.uneven_clipping = self._ranks.allgather(step.clipping)
+        mistakes = Mistakes(
+            edited=self._edited,
+            uses_mean_as_own=self._has_edited_apart or tally.anyone.has_replaced_mean,
+            uneven_clipping=self._ranks.allgather(step.clipping) if tally.clipping_differs else [],
+            has_short_group=tally.anyone.has_short_group,
+        )
+        self._edited = None
+        self._has_edited_apart = False
+        self.edits.end_step()
         step.unscale()
         if tally.anyone.overflow:
             self.reducer.drop_errors()
@@ -257,7 +308,7 @@ class Agreement:
         self._set_aside = None
         self._scales_differed = self._scales_differ
         self._scales_differ = False
-        return tally
+        return tally, mistakes
 
     def _meet(self, call: Call, step: Step) -> Tally:
         with profile_range("exchange"), self._traffic.timed(), Blocked():
@@ -279,16 +330,23 @@ class Agreement:
             self.discard()
         is_new = self._has_new_gradient or not self._holds_mean
         has_own = self.reducer.rounds.is_open or (is_new and any(kinds))
+        is_outdated = has_own and not self.reducer.start(kinds)
+        if has_own:
+            self.edits.look(self.reducer.changed)
         flags = Flags(
             reads=call.intent is Intent.READ,
             is_before_step=call.intent is not Intent.STEP,
             has_own=has_own,
-            is_outdated=has_own and not self.reducer.start(kinds),
+            is_outdated=is_outdated,
+            has_edited=self.edits.has_seen_edit,
+            has_asked=self._has_asked,
             holds_mean=self._holds_mean and not has_own,
             has_discarded=self._has_discarded,
             has_waited=self._set_aside is not None,
             has_scaler=step.has_scaler,
             overflow=step.overflow,
+            has_short_group=step.has_short_group,
+            has_replaced_mean=step.has_replaced_mean,
         )
         numbers = {
             "means_differ": self._fingerprint() if flags.holds_mean else None,
@@ -317,6 +375,9 @@ class Agreement:
                 self._average_edits(tally, is_waiting)
             case Action.KEEP:
                 self._tentative = None
+        if self._tentative is None:
+            # Only a tentative mean may give the gradients back that the backward pass has left.
+            self.edits.forget()
 
     def _give_up_mean(self) -> bool:
         """Let the state forget the mean, and return whether the rank has its own gradients again."""
@@ -341,6 +402,7 @@ class Agreement:
 
     def _average(self, tally: Tally, is_waiting: bool) -> None:
         self.take_back()
+        self._edited = self.edits.find_harmful_edit() if tally.anyone.has_edited else None
         self._set_aside_if(is_waiting)
         self.reducer.complete(tally.anyone.is_outdated)
         if tally.anyone.reads:
@@ -355,8 +417,8 @@ class Agreement:
         self._tentative = None
         if tally.anyone.has_waited:
             self._follow_edits()
-        elif not self._has_asked:
-            self.has_edited_apart = True
+        elif not tally.anyone.has_asked and self.edits.find_unequal_mean() is not None:
+            self._has_edited_apart = True
         self._set_aside_if(is_waiting)
         self.reducer.average_again(tally.kinds)
         self._holds_mean = True

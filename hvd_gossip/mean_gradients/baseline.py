@@ -107,8 +107,6 @@ class Baseline(ABC):
             self._release_gradients()
             reducer.commit(kinds, 0, self._ranks, self._factor)
         reducer.check_edits(may_edit)
-        # The optimizer has its own warning about edits.
-        reducer.edited = []
         self._means = {id(p): p.grad.detach() for p in self._parameters if p.grad is not None and not p.grad.is_sparse}
         return extremes(means), overflow
 

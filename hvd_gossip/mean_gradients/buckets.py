@@ -68,11 +68,13 @@ class Buckets:
 
     Attributes:
         all: the buckets, in the order in which a backward pass probably fills them.
+        slots: the place of each gradient in the buffers that are cut into buckets.
     """
 
     def __init__(self, parameters: Sequence[Tensor], part: float, scale: int = 1, min_scale: float = 1.0) -> None:
         self.parameters = list(parameters)
         self._layout = Layout(self.parameters, shared=False)
+        self.slots = self._layout.slots
         self._part = part
         self._min_scale = min_scale
         self._zeros: dict[tuple[int, int], Tensor] = {}
@@ -91,7 +93,7 @@ class Buckets:
     def _cut(self, buffer: int, limit: int) -> list[Bucket]:
         dtype, _ = self._layout.kinds[buffer]
         width = 2 if dtype.is_complex else 1
-        slots = {index: self._layout.slots[index] for index in self._layout.members[buffer]}
+        slots = {index: self.slots[index] for index in self._layout.members[buffer]}
         spans = {index: (slot.offset * width, slot.end * width) for index, slot in slots.items()}
         bounds = [count_blocks(self._layout.lengths[buffer] * width) * BLOCK]
         length = min(max(self._min_scale * MIN_BUCKET_LENGTH, self._part * bounds[0]), limit)
@@ -168,17 +170,27 @@ class Buckets:
 
     def allocate(self, index: int) -> Tensor:
         """Return a tensor for the gradient of a parameter, whose values lie in the order of the buckets."""
-        slot = self._layout.slots[index]
+        slot = self.slots[index]
         dtype, device = self._layout.kinds[slot.buffer]
         return torch.empty_strided(slot.shape, slot.stride, dtype=dtype, device=device)
 
+    def in_order(self, index: int, gradient: Tensor) -> Tensor:
+        """Return a dense gradient, or a copy of it, whose memory has the order of the buckets."""
+        slot = self.slots[index]
+        if gradient.stride() == slot.stride or has_strides_of(gradient, slot):
+            return gradient
+        return self.allocate(index).copy_(gradient)
+
     def is_stored_alike(self, index: int, gradient: Tensor) -> bool:
         """Return whether the memory of a gradient is like that from `allocate`."""
-        if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_conj() or gradient.is_neg():
+        if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_neg():
             return False
-        slot = self._layout.slots[index]
+        dtype = self._forms[index][1]
+        if dtype.is_complex and gradient.is_conj():
+            return False
+        slot = self.slots[index]
         has_strides = gradient.stride() == slot.stride or has_strides_of(gradient, slot)
-        return has_strides and gradient.dtype is self._forms[index][1]
+        return has_strides and gradient.dtype is dtype
 
 
 class Destination:

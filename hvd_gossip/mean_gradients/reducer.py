@@ -23,7 +23,7 @@ from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Bucket, Buckets
 from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 
-__all__ = ["Reducer"]
+__all__ = ["Reducer", "is_sampled"]
 
 BUCKET_PART = 0.2
 """The part of the gradients in a bucket. The last one travels after the backward pass."""
@@ -70,7 +70,7 @@ class Reducer(Generic[SenderT]):
     Attributes:
         buckets: in which the gradients travel.
         rounds: sends them.
-        edited: parameters whose gradients the script has changed after their last backward pass.
+        changed: the indices of the gradients whose fingerprints the last call of `start` has found changed.
         loaded: a state for the next round.
     """
 
@@ -101,7 +101,7 @@ class Reducer(Generic[SenderT]):
         # The members of the next bucket that have no final gradient yet.
         self._missing: set[int] = set()
         self._prepared: tuple[list[bool], Destination] | None = None
-        self.edited: list[Tensor] = []
+        self.changed: list[int] = []
         self._watched = WatchedGradients(self.buckets.parameters)
         self._is_outdated = False
         self._round_count = 0
@@ -156,6 +156,11 @@ class Reducer(Generic[SenderT]):
         self.buckets.end_gathering()
         self._watched.add(members)
 
+    @property
+    def has_fingerprints(self) -> bool:
+        """Whether `start` will notice every change of the gradients so far."""
+        return not self._is_outdated and self._passes.keys() <= self._watched.indices.keys()
+
     def check_edits(self, is_enabled: bool) -> None:
         """Choose between two rounds whether the gradients are checked for edits after their backward pass."""
         self._watched.compares = is_enabled
@@ -183,9 +188,8 @@ class Reducer(Generic[SenderT]):
         self.rounds.send_rest()
         if kinds is not None:
             self._prepare_writes(kinds)
-        changed = [] if self._is_outdated else self._watched.find_changed()
-        self.edited += [self.buckets.parameters[index] for index in changed]
-        is_outdated = self._is_outdated or (bool(changed) and self.rounds.has_begun)
+        self.changed = [] if self._is_outdated else self._watched.find_changed()
+        is_outdated = self._is_outdated or (bool(self.changed) and self.rounds.has_begun)
         # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
         self.forget_gradients()
         return not is_outdated
@@ -350,7 +354,7 @@ class Reducer(Generic[SenderT]):
 
 
 def is_sampled(round_count: int) -> bool:
-    """Return whether a round without overlap looks for edits. That takes two passes, and serves only a warning."""
+    """Return whether a round without overlap takes fingerprints to look for edits. That costs two passes."""
     return round_count.bit_count() <= 1 or round_count % SAMPLED_EVERY == 0
 
 

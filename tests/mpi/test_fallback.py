@@ -2,6 +2,7 @@
 
 import copy
 import logging
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -224,7 +225,7 @@ def test_the_mean_gradient_is_clipped_after_synchronize(calls):
     torch.testing.assert_close(train(*distributed(), take_step=clipped_step), in_one_process(take_step=clipped_step))
 
 
-def test_the_mean_gradient_is_clipped_without_synchronize(recwarn):
+def test_the_mean_gradient_is_clipped_without_synchronize():
     def clipped_step(model, optimizer, loss):
         optimizer.zero_grad()
         loss().backward()
@@ -232,10 +233,9 @@ def test_the_mean_gradient_is_clipped_without_synchronize(recwarn):
         optimizer.step()
 
     torch.testing.assert_close(train(*distributed(), take_step=clipped_step), in_one_process(take_step=clipped_step))
-    assert not any("changed before they were averaged" in str(w.message) for w in recwarn)
 
 
-def test_other_edits_change_the_local_gradients_with_a_warning(here, recwarn):
+def test_other_edits_are_refused(here):
     def clamped_step(model, optimizer, loss):
         optimizer.zero_grad()
         loss().backward()
@@ -245,9 +245,9 @@ def test_other_edits_change_the_local_gradients_with_a_warning(here, recwarn):
             optimizer.step()
 
     model, optimizer = distributed()
-    train(model, optimizer, take_step=clamped_step)
+    with pytest.raises(ValueError, match="was edited before it was averaged") if here.size > 1 else nullcontext():
+        train(model, optimizer, take_step=clamped_step)
     assert_equal_replicas(model)
-    assert any("changed before they were averaged" in str(w.message) for w in recwarn) == (here.size > 1)
 
 
 def test_all_ranks_skip_a_step_in_which_one_overflows(here):

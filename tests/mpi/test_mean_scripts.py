@@ -13,10 +13,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_no
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 
-pytestmark = [
-    pytest.mark.usefixtures("initialized"),
-    pytest.mark.filterwarnings("ignore:The gradients were changed before"),
-]
+pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(6)
 
@@ -146,7 +143,7 @@ EDITS = {
 
 @several_ranks
 @pytest.mark.parametrize("name", EDITS)
-def test_an_edit_after_the_backward_pass_counts(script, alone, compression, name):
+def test_a_rank_may_discard_its_batch_by_resetting_all_gradients(script, alone, compression, name):
     def edit(script, step):
         for parameter in script.model.parameters() if step == 3 and is_last() else ():
             EDITS[name](parameter)

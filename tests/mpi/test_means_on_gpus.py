@@ -29,10 +29,7 @@ from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.torch.engine.mean import engine
 
-pytestmark = [
-    pytest.mark.ranks(2, 4, reason="one rank sends nothing"),
-    pytest.mark.filterwarnings("ignore:The gradients were changed before"),
-]
+pytestmark = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 BUCKETS = 12
 BUCKET_LENGTH = 4 * 16 * 64
 """Four ranks own equal slices of whole aligned units."""
@@ -381,15 +378,18 @@ EDITS = {
 
 @pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
 @pytest.mark.parametrize("name", EDITS)
-@pytest.mark.filterwarnings("ignore:PyTorch's functions for norms")
 @pytest.mark.two_ranks_suffice
-def test_a_rare_edit_on_one_rank_counts(cuda, name, is_mean):
+def test_a_rare_edit_on_one_rank_is_noticed(cuda, name, is_mean):
     def edit(script, step):
         if is_mean:
-            clip_grad_norm_(script.model.parameters(), 0.5)
+            script.optimizer.synchronize()
         if step == 3 and hvd.rank() == 1:
             EDITS[name](script.model[2].weight)
 
+    if not is_mean:
+        with pytest.raises(ValueError, match="The gradient of parameter 2 was edited"):
+            Script(device="cuda", compression="int4").train(range(4), edit)
+        return
     result = Script(device="cuda", compression="int4").train(range(5), edit)
     assert_equal_on_all_ranks(result)
     assert torch.equal(result, Script(compression="int4").train(range(5), edit))

@@ -1,11 +1,10 @@
 """Norms and clipping are local until the declared passes are complete, and reading a norm changes no bit."""
 
 import math
-import warnings
 
 import pytest
 import torch
-from mean_scripts import Script, assert_trained_alike, batch, loss_of, pretend_nodes
+from mean_scripts import Script, assert_trained_alike, batch, loss_of
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_norm_, get_total_norm
 
 from hvd_gossip import torch as hvd
@@ -169,7 +168,7 @@ def clip_per_sample(script, function, reset):
 
 @pytest.mark.parametrize("function", [clip, clip_with_norm])
 @pytest.mark.parametrize("reset", ["optimizer", "model", "in place"])
-def test_clipping_per_sample_is_right_or_warns(function, reset):
+def test_clipping_per_sample_is_right_or_refused(function, reset):
     alone = Script(is_alone=True)
     clip_per_sample(alone, function, reset)
     for declared in (1, PASSES, PASSES + 1):
@@ -179,16 +178,17 @@ def test_clipping_per_sample_is_right_or_warns(function, reset):
             clip_per_sample(script, function, reset)
             assert_trained_alike(script, alone, None)
         else:
-            with pytest.warns(UserWarning, match="as in clipping per sample.*backward_passes_per_step"):
+            with pytest.raises(ValueError, match="as in clipping per sample.*backward_passes_per_step"):
                 clip_per_sample(script, function, reset)
+            assert torch.equal(script.values(), Script(is_alone=True).values())
 
 
 @several_ranks
 @pytest.mark.parametrize("function", [clip, clip_by_hand])
-def test_a_short_first_group_warns_once_a_full_one_has_followed(function):
+def test_a_short_first_group_is_refused_once_a_full_one_has_followed(function):
     script = Script(backward_passes_per_step=PASSES)
     accumulate(script, before_step=function, passes=2, steps=[0])
-    with pytest.warns(UserWarning, match="fewer backward passes"):
+    with pytest.raises(ValueError, match="fewer backward passes"):
         accumulate(script, before_step=function, steps=[1])
 
 
@@ -201,8 +201,9 @@ def test_a_short_last_group_needs_synchronize(function):
         accumulate(each, before_step=end, passes=2, steps=[5])
         accumulate(each, READS["infinite limit"], passes=2, steps=[6])
     assert_trained_alike(script, alone, None)
-    with pytest.warns(UserWarning, match=r"fewer backward passes.*optimizer.synchronize\(\)"):
+    with pytest.raises(ValueError, match=r"fewer backward passes.*optimizer.synchronize\(\)"):
         accumulate(script, before_step=function, passes=2, steps=[7])
+    assert_trained_alike(script, alone, None)
 
 
 @several_ranks
@@ -211,9 +212,10 @@ def test_ranks_with_different_numbers_of_passes_are_named_at_once(function):
     script = Script(backward_passes_per_step=PASSES)
     passes = PASSES - (hvd.rank() == 1)
     text = r"rank 1 ran 2 and clipped the local gradient; ranks? 0.* ran 3 and clipped the mean. Call .*synchronize"
-    with pytest.warns(UserWarning, match=text):
+    with pytest.raises(ValueError, match=text):
         accumulate(script, before_step=function, passes=passes, steps=[0])
-    accumulate(script, before_step=function, passes=passes, steps=[1])
+    assert torch.equal(script.values(), Script(is_alone=True).values())
+    accumulate(script, before_step=ENDS["synchronize"], passes=passes, steps=[1])
 
 
 @pytest.mark.parametrize("declared", [1, PASSES])
@@ -237,28 +239,10 @@ def test_a_backward_pass_that_raises_does_not_disturb_the_count(declared):
     assert_trained_alike(script, alone, None)
 
 
-EDITS = {
-    "in place": lambda parameter: parameter.grad.clamp_(-0.01, 0.01),
-    "data": lambda parameter: parameter.grad.data.clamp_(-0.01, 0.01),
-    "numpy": lambda parameter: parameter.grad.numpy().fill(0.01),
-    "replaced": lambda parameter: setattr(parameter, "grad", parameter.grad.clamp(-0.01, 0.01)),
-}
-
-
 @several_ranks
-@pytest.mark.parametrize("name", EDITS)
-@pytest.mark.parametrize("overlaps", [False, True])
-@pytest.mark.parametrize("end", ENDS)
-def test_an_edit_of_one_inner_gradient_warns_once(name, overlaps, end, monkeypatch):
-    def edit(script, step):
-        if step >= 3:
-            EDITS[name](script.model[2].weight)
-        ENDS[end](script)
-
-    if overlaps:
-        pretend_nodes(monkeypatch, range(hvd.size()))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        Script().train(range(6), edit)
-    (warning,) = caught
-    assert "changed before they were averaged" in str(warning.message)
+def test_clipping_the_mean_after_each_undeclared_pass_is_right_and_warns():
+    script, alone = Script(), Script(is_alone=True)
+    with pytest.warns(UserWarning, match="averages several times"):
+        accumulate(script, clip)
+    accumulate(alone, clip)
+    assert_trained_alike(script, alone, None)

@@ -509,3 +509,31 @@ def test_balanced_batches_need_fixed_shares_and_train_the_model_of_one_process(m
         nn.functional.mse_loss(expected(x), y).backward()
         optimizer.step()
     torch.testing.assert_close(values(model), values(expected))
+
+
+@pytest.mark.parametrize("way", ["cpu", "versions"])
+@pytest.mark.parametrize("edit", ["factor", "own norm", "one shard"])
+def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, mesh, replicated, edit, way):
+    def take_step(step, is_edited):
+        x, y = (values[here.rank] for values in batches(step, here.size))
+        optimizer.zero_grad()
+        squared_error(model, x, y).backward()
+        gradient = model[2].weight.grad
+        if is_edited and edit == "one shard":
+            gradient.to_local().mul_(1 + (here.rank == 0))
+        elif is_edited:
+            gradient.div_(3 if edit == "factor" else gradient.norm().full_tensor())
+        optimizer.step()
+
+    model, optimizer = distributed(mesh)
+    # On a GPU without overlap, only versions show an edit.
+    optimizer.gossip.agreement.edits._is_on_host = way == "cpu"
+    for step in range(5):
+        take_step(step, is_edited=False)
+    before = values(model)
+    if edit == "factor":
+        take_step(5, is_edited=True)
+    else:
+        with pytest.raises(ValueError, match="The gradient of 2.weight was edited"):
+            take_step(5, is_edited=True)
+    assert torch.equal(values(model), before) == (edit != "factor")

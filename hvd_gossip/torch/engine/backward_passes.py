@@ -171,8 +171,8 @@ class BackwardPasses:
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
         self._finished += 1
-        may_edit = not self.is_shared or (self.clips_mean and self.are_incomplete)
-        self.warnings.watch(() if may_edit else parameters)
+        # The engine of the mean gradient has its own check for edits.
+        self.warnings.watch(parameters if self.is_shared and not self.clips_mean else ())
         if listener := self._listener():
             listener.after_backward()
 

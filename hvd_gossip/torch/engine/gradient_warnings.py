@@ -1,48 +1,79 @@
-"""Warnings about scripts that change their own gradient where others change the mean, or the other way round."""
+"""Errors and warnings about scripts that take their own gradient for the mean, or the other way round."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch.distributed as dist
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.stall import rank_list
-from hvd_gossip.mean_gradients.agreement import Clipping
+from hvd_gossip.mean_gradients.agreement import Clipping, Mistakes
 from hvd_gossip.utils.torch_internals import find_data_parallel, has_averaged, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["EDITED", "USED_AS_OWN", "GradientWarnings"]
+__all__ = ["GradientWarnings", "describe_mistake"]
 
 Versions = list[tuple[Tensor, int, int]]
 
-ON_PURPOSE = (
-    "To work on each rank's own gradients with the default method, set backward_passes_per_step above the number of "
-    "backward passes."
+REMEDIES = (
+    "To edit the mean, call optimizer.synchronize() first. To edit each rank's own gradient, set "
+    "backward_passes_per_step above the number of backward passes."
 )
 EDITED = (
     "The gradients were changed before they were averaged. To change or clip the mean, call optimizer.synchronize() "
-    f"first, and then step with `with optimizer.skip_synchronize(): optimizer.step()`. {ON_PURPOSE}"
+    "first, and then step with `with optimizer.skip_synchronize(): optimizer.step()`."
 )
 USED_AS_OWN = (
     "PyTorch's functions for norms and clipping have replaced the gradients by their mean over all ranks, but the "
-    f"script uses them as if they were its own, as in clipping per sample. {ON_PURPOSE} If you do want the mean, call "
-    "optimizer.synchronize() first."
+    f"script uses them as if they were its own, as in clipping per sample. {REMEDIES}"
+)
+REPEATED = (
+    "The script clips the mean gradient and then runs more backward passes, so each step averages several times. To "
+    "clip only the accumulated mean, clip once, after the last pass."
 )
 TWICE = (
     "DistributedDataParallel and DistributedOptimizer both average these parameters, so every step waits for all ranks "
     "and communicates twice. Remove one of them, or run all passes under model.no_sync(). With transformers, use "
     "GossipTrainer."
 )
-UNEVEN = "The ranks have run different numbers of backward passes, so they clipped different gradients"
 SHORT_GROUP = (
-    "A step had fewer backward passes than backward_passes_per_step, so this rank has clipped its own gradients. "
+    "A step had fewer backward passes than backward_passes_per_step, so the ranks have clipped their own gradients. "
     "To clip their mean, call optimizer.synchronize() before clipping."
 )
 
 
+def describe_mistake(mistakes: Mistakes, names: Mapping[int, str]) -> str | None:
+    """Return the error message of a step, if it has one. `names` has the parameters' names by id."""
+    if mistakes.uneven_clipping:
+        return describe_uneven_clipping(mistakes.uneven_clipping)
+    if mistakes.has_short_group:
+        return SHORT_GROUP
+    if mistakes.uses_mean_as_own:
+        return USED_AS_OWN
+    if mistakes.edited is None:
+        return None
+    name = names.get(id(mistakes.edited), "a parameter")
+    return (
+        f"The gradient of {name} was edited before it was averaged, and not by the same factor or mask on all ranks. "
+        f"{REMEDIES}"
+    )
+
+
+def describe_uneven_clipping(by_rank: Sequence[Clipping | None]) -> str:
+    parts = []
+    for kind in sorted(set(filter(None, by_rank))):
+        ranks = [rank for rank, own in enumerate(by_rank) if own == kind]
+        what = "the mean" if kind.is_mean else "the local gradient"
+        parts.append(f"{'ranks' if ranks[1:] else 'rank'} {rank_list(ranks)} ran {kind.passes} and clipped {what}")
+    return (
+        "The ranks have run different numbers of backward passes, so they clipped different gradients: "
+        f"{'; '.join(parts)}. Call optimizer.synchronize() on every rank before clipping."
+    )
+
+
 class GradientWarnings:
-    """Gives each warning once.
+    """Follows how a script clips its gradients, and gives each warning once.
 
     Attributes:
         expects_mean: whether the script has clipped the mean in an earlier step.
@@ -64,19 +95,6 @@ class GradientWarnings:
         if message not in self._given:
             self._given.add(message)
             warn_user(message)
-
-    def warn_of_uneven_clipping(self, by_rank: Sequence[Clipping | None]) -> None:
-        """Name the ranks that have clipped the mean and those that have not, with their numbers of passes."""
-        if UNEVEN in self._given:
-            return
-        # A short group has the same cure.
-        self._given |= {UNEVEN, SHORT_GROUP}
-        parts = []
-        for kind in sorted(set(filter(None, by_rank))):
-            ranks = [rank for rank, own in enumerate(by_rank) if own == kind]
-            what = "the mean" if kind.is_mean else "the local gradient"
-            parts.append(f"{'ranks' if ranks[1:] else 'rank'} {rank_list(ranks)} ran {kind.passes} and clipped {what}")
-        warn_user(f"{UNEVEN}: {'; '.join(parts)}. Call optimizer.synchronize() on every rank before clipping.")
 
     def warn_of_data_parallel(self, parameters: Sequence[Tensor], size: int) -> None:
         """Warn if DistributedDataParallel has averaged over so many ranks. Over fewer, it may be meant to."""
@@ -122,20 +140,39 @@ class GradientWarnings:
         self._repeats |= self._has_used_mean
         self.forget_norm()
 
+    @property
+    def repeats_clipping(self) -> bool:
+        """Whether backward passes have followed a clipped mean in this step, and in the last one if there was one."""
+        # A batch that is skipped for its norm looks the same, but seldom comes before two steps in a row.
+        return self._repeats and self._has_repeated
+
+    @property
+    def has_short_group(self) -> bool:
+        """Whether one step has clipped this rank's own gradients once, and another one has clipped the mean."""
+        # A resumed job may begin with the short group.
+        return (self.expects_mean or self._has_used_mean) and (self._has_clipped_short_group or self._clips_locally)
+
+    @property
+    def _clips_locally(self) -> bool:
+        return len(self._local_clips) == 1 and not self._has_used_mean
+
     def end_step(self) -> None:
         """Warn about the clipping of this step."""
-        # A batch that is skipped for its norm looks the same, but does not come before two steps in a row.
-        is_habit = self._repeats and self._has_repeated
-        self._has_clipped_short_group |= len(self._local_clips) == 1 and not self._has_used_mean
+        is_habit = self.repeats_clipping
         self.expects_mean |= self._has_used_mean
-        # A resumed job may begin with the short group.
-        is_short = self.expects_mean and self._has_clipped_short_group
+        has_clipped_short_group = self._has_clipped_short_group or self._clips_locally
         self._has_repeated = self._repeats
+        self.forget_clipping()
+        self._has_clipped_short_group = has_clipped_short_group
+        if is_habit:
+            self.warn(REPEATED)
+
+    def forget_clipping(self) -> None:
+        """Let the clipping so far cause no further error."""
+        self._has_clipped_short_group = False
         self._repeats = False
         self._has_used_mean = False
         self._local_clips.clear()
-        if is_habit or is_short:
-            self.warn(USED_AS_OWN if is_habit else SHORT_GROUP)
 
 
 def versions_of(parameters: Iterable[Tensor]) -> Versions:

@@ -19,7 +19,7 @@ from hvd_gossip.algorithms.feedback.measurements import Measurements
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
-from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent
+from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.torch.engine.base import Engine
@@ -145,10 +145,19 @@ class ShardedMeanEngine(MeanEngine):
             )
         super().add_gradient(parameter)
 
-    def _warn_of_edits(self, agreement: Agreement) -> None:
-        # The runner itself edits the gradients of plain parameters.
-        agreement.reducer.edited = [parameter for parameter in agreement.reducer.edited if isinstance(parameter, Shard)]
-        super()._warn_of_edits(agreement)
+    def _connect(self) -> None:
+        super()._connect()
+        if self.agreement:
+            # The runner itself edits the gradients of plain parameters.
+            wholes = {index: p.whole for index, p in enumerate(self._parameters.tensors) if isinstance(p, Shard)}
+            self.agreement.edits.check_only_shards(wholes)
+
+    def _refuse(self, mistake: str | None) -> None:
+        # An edit may show in one shard only.
+        ranks = world.current()
+        (count,) = ranks.allreduce_sum([mistake is not None], "average its gradients (optimizer.step)")
+        if count:
+            super()._refuse(next(filter(None, ranks.allgather(mistake))))
 
     @torch.no_grad()
     def _agree(self) -> bool:

@@ -15,6 +15,7 @@ from hvd_gossip.algorithms.method_choice import ConstantFeedback, needs_exact_me
 from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
 from hvd_gossip.comm.mixers.base import check_schedule
 from hvd_gossip.comm.runtime import job
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Step
@@ -22,12 +23,13 @@ from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mixing.flat_buffers import Claim
 from hvd_gossip.torch.engine.backward_passes import NextPass, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
-from hvd_gossip.torch.engine.gradient_warnings import EDITED, USED_AS_OWN
+from hvd_gossip.torch.engine.gradient_warnings import describe_mistake
 from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
 from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
 from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profile_range
+from hvd_gossip.utils.torch_internals import call_after_backward
 
 __all__ = ["MeanEngine"]
 
@@ -54,6 +56,7 @@ class MeanEngine(Engine):
         self._compression: Compression = None
         self._loaded: Mapping[str, Any] | None = None
         self._awaits_closure = False
+        self._watched_pass = 0
 
     def open(self, method: Algorithm) -> None:
         assert isinstance(method, MeanGradients)
@@ -128,6 +131,20 @@ class MeanEngine(Engine):
         if self.agreement and not self._world.is_freed:
             self.agreement.add_gradient(parameter, self._passes.allowed)
 
+    def after_backward(self) -> None:
+        if self.agreement and not self._passes.are_incomplete:
+            # DistributedDataParallel writes its mean in a callback that it has queued after this one.
+            call_after_backward(partial(self._watch_gradients, self.agreement))
+
+    def _watch_gradients(self, agreement: Agreement) -> None:
+        self._watched_pass = self._passes.count
+        agreement.edits.watch(agreement.reducer.has_fingerprints)
+
+    def _forget_outdated_sample(self, agreement: Agreement) -> None:
+        """Take no later gradients for edits: those of incomplete, failed or compiled passes, and of CUDA graphs."""
+        if self._passes.count != self._watched_pass or self._passes.is_captured:
+            agreement.edits.forget()
+
     def discard(self) -> None:
         self._next_pass.cancel()
         if self.agreement:
@@ -136,13 +153,15 @@ class MeanEngine(Engine):
     def synchronize(self, call: Call) -> bool:
         assert self.agreement is not None
         self._next_pass.cancel()
-        self._passes.warnings.warn_if_changed()
+        self._forget_outdated_sample(self.agreement)
         if self._passes.stage is not Stage.READ:
             self._runner.inspect_gradients(are_exchanged=True)
         is_averaged = self._guard(partial(self.agreement.synchronize, call)) is not False
         if self.agreement.has_to_take_back:
             self._watch_next_pass()
-        self._warn_of_edits(self.agreement)
+        if self._passes.warnings.repeats_clipping and call.intent is not Intent.SYNCHRONIZE:
+            # Clipping per sample ends with a sum of the clipped gradients in place of the last one.
+            self.agreement.edits.watch_mean()
         return is_averaged
 
     def _watch_next_pass(self) -> None:
@@ -153,16 +172,6 @@ class MeanEngine(Engine):
             # The script has edited or reset the mean, so this pass begins a new group.
             self._passes.note_mean(Intent.CLIP)
 
-    def _warn_of_edits(self, agreement: Agreement) -> None:
-        edited = agreement.reducer.edited
-        agreement.reducer.edited = []
-        if edited and not self._passes.are_incomplete:
-            self._passes.warnings.warn(EDITED)
-        if agreement.uneven_clipping:
-            self._passes.warnings.warn_of_uneven_clipping(agreement.uneven_clipping)
-        if agreement.has_edited_apart:
-            self._passes.warnings.warn(USED_AS_OWN)
-
     # The step
 
     def prepare_step(self, closure: Closure | None) -> tuple[Any, Closure | None]:
@@ -170,8 +179,6 @@ class MeanEngine(Engine):
         passes = self._passes
         lacks_gradients = passes.stage is Stage.OWN and not passes.are_complete
         self._awaits_closure = closure is not None and lacks_gradients and not self._is_alone
-        if not self._awaits_closure:
-            passes.warnings.warn_if_changed()
         return None, closure
 
     def step(self, update: Update, closure: Closure | None) -> Any:
@@ -212,8 +219,8 @@ class MeanEngine(Engine):
         if self.agreement is None:
             return not unscale(optimizer).overflow
         self._next_pass.cancel()
+        self._forget_outdated_sample(self.agreement)
         updates = self._guard(partial(self._meet, self.agreement, optimizer))
-        self._warn_of_edits(self.agreement)
         self._passes.reset(Stage.FINAL)
         return bool(updates)
 
@@ -229,9 +236,12 @@ class MeanEngine(Engine):
             overflow=has_scaler and bool(optimizer.found_inf),
             unscale=partial(unscale, optimizer),
             clipping=self._passes.clipping,
+            has_short_group=self._passes.warnings.has_short_group,
+            has_replaced_mean=agreement.edits.has_replaced_mean(),
         )
         scale = optimizer.grad_scale if has_scaler else None
-        tally = agreement.step(step, 1.0 if scale is None else float(scale))
+        tally, mistakes = agreement.step(step, 1.0 if scale is None else float(scale))
+        self._refuse(describe_mistake(mistakes, self._parameters.names))
         runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, tally.replicas_differ)
         if tally.options_differ:
             self._replicas.share_options(optimizer, runner.idle_steps)
@@ -241,6 +251,12 @@ class MeanEngine(Engine):
         if has_scaler and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips
+
+    def _refuse(self, mistake: str | None) -> None:
+        """Raise an error if the ranks, which all pass the same message, have found a mistake."""
+        if mistake:
+            self._passes.warnings.forget_clipping()
+            raise collective_error(mistake)
 
     def _report_payoff(self, meter: payoff.Payoff) -> None:
         own, halved = (partial(payoff.trial_mean, self._network, is_halved) for is_halved in (False, True))

@@ -1,0 +1,250 @@
+"""Tells harmless edits of `.grad` from those that would give another result if they were made to the mean.
+
+After its last backward pass, a script may multiply each gradient by a number and set some entries to zero, if all ranks
+do the same. Keeping the gradients to check this would take a copy of the model. So a rank keeps a small sample of each,
+at positions that change from step to step, and the ranks compare their samples only if one of them has seen an edit.
+Clipping by value may touch only a few entries, so a gradient that was edited lately also has its *peak* sampled, which
+is its entry of the largest magnitude.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import start_allreduce
+from hvd_gossip.mean_gradients.buckets import Buckets
+from hvd_gossip.mean_gradients.reducer import is_sampled
+from hvd_gossip.utils.torch_internals import version_of
+
+__all__ = ["EditCheck"]
+
+LENGTH = 32
+"""The number of entries in the sample of a gradient, without its peak."""
+ALERT_STEPS = 64
+"""Peaks are sampled for this many steps after an edit."""
+ROUNDINGS = 4
+"""A harmless edit may be off by this multiple of the machine epsilon."""
+NORM_TOLERANCE = 1e-3
+"""Ranks with other hardware or thread counts may compute norms of the same mean that differ by this fraction."""
+
+
+class Sample(NamedTuple):
+    """Some entries of the gradients, which stay on their devices until they are read.
+
+    Attributes:
+        indices: for each vector, the parameters that have entries in it.
+        vectors: one for each dtype and device.
+        peaks: the position of the peak, for the parameters whose last entry it is.
+        sparse: the parameters that were left out because their gradients are sparse.
+    """
+
+    indices: list[list[int]]
+    vectors: list[Tensor]
+    peaks: Mapping[int, Tensor]
+    sparse: list[int]
+
+
+class EditCheck:
+    """Checks what a script does to its gradients. Parameters are known by their indices in the buckets.
+
+    Attributes:
+        has_seen_edit: whether this rank's gradients may have changed since `watch`.
+    """
+
+    def __init__(self, buckets: Buckets, ranks: CollectiveChecks) -> None:
+        self._buckets = buckets
+        self._ranks = ranks
+        parameters = buckets.parameters
+        self._sizes = [parameter.numel() for parameter in parameters]
+        self._checked = [index for index, size in enumerate(self._sizes) if size]
+        self._versioned = [(index, parameters[index]) for index in self._checked]
+        self._is_on_host = all(parameter.is_cpu for parameter in parameters)
+        limits = [torch.finfo(parameter.dtype) for parameter in parameters]
+        self._tolerances = ROUNDINGS * np.array([[max(limit.eps, 2**-23)] for limit in limits])
+        self._tiny = np.array([[limit.tiny] for limit in limits])
+        self._steps = 0
+        # Nothing is known of the script before its first step.
+        self._edited = set(self._checked)
+        self._alert_until = 0
+        self.forget()
+
+    def check_only_shards(self, wholes: Mapping[int, Tensor]) -> None:
+        """Check only these parameters, which are the shards of the given ones."""
+        self._checked = [index for index in self._checked if index in wholes]
+        self._edited.intersection_update(wholes)
+        # A write to a sharded gradient does not count in the version of its local part, or the other way round.
+        self._versioned = [
+            (index, p) for index in self._checked for p in (self._buckets.parameters[index], wholes[index])
+        ]
+
+    def forget(self) -> None:
+        """Stop watching the gradients."""
+        self.has_seen_edit = False
+        self._before: Sample | None = None
+        self._mean: Sample | None = None
+        self._versions: set[tuple[int, int, int]] = set()
+        self._samples_again = False
+
+    def end_step(self) -> None:
+        """Count a step, on all ranks together."""
+        self.forget()
+        self._steps += 1
+        if self._steps > self._alert_until:
+            self._edited = set()
+
+    @torch.no_grad()
+    def watch(self, has_fingerprints: bool) -> None:
+        """Sample the gradients after a backward pass. `has_fingerprints` says that the reducer notices every change."""
+        self.forget()
+        # This fails if parameters have been resized or moved. The step then replaces the buckets and this object.
+        with suppress(RuntimeError):
+            self._before = self._take(self._find_peaks())
+        # Reading a sample waits for a GPU. Versions cost no wait, and also show a clamp that has changed nothing yet.
+        self._samples_again = not has_fingerprints and (self._is_on_host or bool(self._edited))
+        if self._edited or is_sampled(self._steps) or not (has_fingerprints or self._samples_again):
+            self._versions = self._read_versions()
+
+    def look(self, changed: Iterable[int]) -> None:
+        """Set `has_seen_edit`, given the gradients whose fingerprints have changed."""
+        before = self._before
+        if before is None:
+            return
+        edited = set(changed).intersection(self._checked)
+        if self._versions:
+            edited |= {index for index, _, _ in self._versions ^ self._read_versions()}
+        if self._samples_again and not is_same(before, after := self._take(before.peaks)):
+            edited |= set(np.flatnonzero((self._read(before) != self._read(after)).any(1)).tolist())
+        if edited:
+            self.has_seen_edit = True
+            self._edited = edited if self._steps == 0 else self._edited | edited
+            self._alert_until = self._steps + ALERT_STEPS
+
+    def find_harmful_edit(self) -> Tensor | None:
+        """Return a parameter whose gradient no common factor and mask explain. All ranks call this, and agree."""
+        old = new = np.zeros((len(self._sizes), LENGTH + 1))
+        if self._before is not None:
+            after = self._take(self._before.peaks)
+            new = self._read(after)
+            # A rank may discard its batch by resetting all gradients.
+            old = self._read(self._before) if new.any() else new
+            old[after.sparse] = 0
+            new[self._before.sparse] = 0
+        lowest, highest = factor_bounds(old, new, self._tolerances * abs(new) + self._tiny)
+        # Only the peaks lie at other positions on each rank.
+        removed = np.where(new == 0, np.nan_to_num(abs(old), nan=np.inf), 0)[:, :LENGTH]
+        is_kept = (np.isfinite(new) & (new != 0))[:, :LENGTH]
+        maxima = self._maxima(np.column_stack([lowest, -highest, removed, is_kept]))
+        lowest, negated_highest, removed, is_kept = np.split(maxima, [1, 2, 2 + LENGTH], axis=1)
+        smallest_factor = np.maximum(np.maximum(lowest, negated_highest), 0)
+        with np.errstate(all="ignore"):
+            # A small entry may become zero through the factor alone.
+            is_masked = removed * smallest_factor > self._tiny
+        return self._first_of((lowest > -negated_highest) | (is_masked & (is_kept > 0)))
+
+    def find_unequal_mean(self) -> Tensor | None:
+        """Return a parameter whose gradient differs by more than rounding. All ranks call this, and agree."""
+        own = np.nan_to_num(self._read(self._take({})), posinf=0, neginf=0)
+        highest, negated_lowest = self._maxima(np.stack([own, -own]))
+        tolerances = np.maximum(self._tolerances, NORM_TOLERANCE) * np.maximum(highest, negated_lowest)
+        return self._first_of(highest + negated_lowest > tolerances + self._tiny)
+
+    def watch_mean(self) -> None:
+        """Sample a mean that has just been written."""
+        self._mean = self._take({})
+
+    def has_replaced_mean(self) -> bool:
+        """Return whether signs have changed since `watch_mean`, which clipping, scaling and masking never do."""
+        if self._mean is None:
+            return False
+        return bool((np.sign(self._read(self._mean)) * np.sign(self._read(self._take({}))) < 0).any())
+
+    def _maxima(self, values: np.ndarray) -> np.ndarray:
+        values = np.ascontiguousarray(values)
+        request = start_allreduce(self._ranks.comm, values, MPI.MAX)
+        self._ranks.wait(request.Test, "average its gradients (optimizer.step)")
+        return values
+
+    def _first_of(self, is_wrong: np.ndarray) -> Tensor | None:
+        indices = np.flatnonzero(is_wrong.any(1))
+        return self._buckets.parameters[indices[0]] if len(indices) else None
+
+    def _read_versions(self) -> set[tuple[int, int, int]]:
+        return {(index, id(g), version_of(g)) for index, p in self._versioned if (g := p.grad) is not None}
+
+    def _find_peaks(self) -> dict[int, Tensor]:
+        peaks = {}
+        for index in self._edited:
+            gradient = self._buckets.parameters[index].grad
+            if gradient is not None and not gradient.is_sparse:
+                values = self._buckets.in_order(index, gradient).as_strided((self._sizes[index],), (1,))
+                peaks[index] = values.abs().argmax(0, keepdim=True)
+        return peaks
+
+    def _take(self, peaks: Mapping[int, Tensor]) -> Sample:
+        indices = defaultdict[int, list[int]](list)
+        pieces = defaultdict[int, list[Tensor]](list)
+        sparse = []
+        for index in self._checked:
+            gradient = self._buckets.parameters[index].grad
+            if gradient is None:
+                continue
+            if gradient.is_sparse:
+                sparse.append(index)
+                continue
+            gradient = self._buckets.in_order(index, gradient)
+            size = self._sizes[index]
+            buffer = self._buckets.slots[index].buffer
+            indices[buffer].append(index)
+            pieces[buffer].append(gradient.as_strided((min(size, LENGTH),), (stride_for(size, self._steps),)))
+            if index in peaks:
+                pieces[buffer].append(gradient.as_strided((size,), (1,)).index_select(0, peaks[index]))
+        return Sample(list(indices.values()), [torch.cat(views) for views in pieces.values()], peaks, sparse)
+
+    def _read(self, sample: Sample) -> np.ndarray:
+        """Return a row for each parameter, with zeros for missing entries. This waits for a GPU."""
+        rows = np.zeros((len(self._sizes), LENGTH + 1))
+        for indices, vector in zip(sample.indices, sample.vectors, strict=True):
+            values = vector.cpu().real.double().numpy()
+            begin = 0
+            for index in indices:
+                length = min(self._sizes[index], LENGTH)
+                rows[index, :length] = values[begin : begin + length]
+                begin += length
+                if index in sample.peaks:
+                    rows[index, LENGTH] = values[begin]
+                    begin += 1
+        return rows
+
+
+def stride_for(size: int, step: int) -> int:
+    """Return the distance between the sampled entries. They span at least seven eighths of a large gradient."""
+    longest = max(1, (size - 1) // (LENGTH - 1))
+    return longest - step * 7919 % (longest // 8 + 1)
+
+
+def is_same(first: Sample, second: Sample) -> bool:
+    return first.indices == second.indices and all(map(torch.equal, first.vectors, second.vectors))
+
+
+@np.errstate(all="ignore")
+def factor_bounds(old: np.ndarray, new: np.ndarray, errors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the bounds of the factors that turn each old row into the new one, where that is finite and not zero.
+
+    If there is no such factor, the lower bound exceeds the upper one.
+    """
+    is_kept = np.isfinite(new) & (new != 0)
+    is_possible = np.isfinite(old) & (old != 0)
+    lowest = np.where(is_possible, new / old - errors / abs(old), np.inf)
+    highest = np.where(is_possible, new / old + errors / abs(old), -np.inf)
+    lower = np.fmax.reduce(lowest, axis=1, where=is_kept, initial=-np.inf)
+    upper = np.fmin.reduce(highest, axis=1, where=is_kept, initial=np.inf)
+    return lower, upper

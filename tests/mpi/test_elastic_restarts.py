@@ -190,11 +190,11 @@ def test_a_script_that_leaves_out_the_interrupted_call_stops(job):
     job.check_stop(script, "interrupted in train_epoch() with _fold=1")
 
 
-def save_each_epoch(job, epochs):
+def save_each_epoch(job, epochs, first=0):
     state = new_state()
     results = []
     saved = []
-    for _ in range(epochs):
+    for _epoch in range(first, epochs):
         results.append(train_epoch(state, job))
         saved.append(state.model.state_dict()["2.bias"].clone())
     return results, saved, flat(state.model)
@@ -216,7 +216,7 @@ def test_a_call_in_each_epoch_gets_its_own_model_from_memory_or_disk(job, budget
 
 
 @pytest.mark.parametrize("limit", [(keeper, "KEPT_BYTES", 0), (commits, "MIN_FREE_BYTES", 1 << 60)])
-def test_a_dropped_commit_is_reported_at_once_and_the_job_still_finishes(job, limit, monkeypatch):
+def test_a_dropped_commit_is_reported_at_once_and_a_restart_has_to_skip_its_call(job, limit, monkeypatch):
     monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
     monkeypatch.setattr(*limit)
     messages = []
@@ -225,8 +225,8 @@ def test_a_dropped_commit_is_reported_at_once_and_the_job_still_finishes(job, li
     results, saved, model = script()
     job.start(script, steps=9)
     assert ["is dropped, because" in text for text in messages] == [True] * (hvd.rank() == 0)
-    torch.testing.assert_close(job.start(script), (results, [saved[3]] * 3 + saved[3:], model))
-    assert hvd.rank() or "are no longer kept" in messages[1]
+    job.check_stop(script, "skip its calls before train_epoch() with _epoch=3")
+    torch.testing.assert_close(job.start(partial(script, first=3)), (results[3:], saved[3:], model))
 
 
 def test_arguments_tell_calls_apart_where_the_loop_does_not(job):
@@ -287,7 +287,7 @@ def test_a_script_that_ends_at_a_dropped_call_has_not_finished(job, monkeypatch)
     def script():
         state = new_state()
         scores = []
-        for _ in range(5):
+        while len(scores) < 5:
             train_epoch(state, job)
             scores.append(state.model(torch.ones(4)).item())
             if len(set(scores)) < len(scores):

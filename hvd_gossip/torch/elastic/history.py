@@ -130,6 +130,9 @@ class History:
     def source_of(self, call: Call, kept: Collection[int]) -> Call:
         """Return this call if its commit is kept, or else the next one of its loop that can stand in for it.
 
+        A loop that counts in its state continues from there. One with a variable of its own would save or score the
+        later model as an earlier one, so it gets no stand-in.
+
         Raises:
             MismatchError: there is none.
         """
@@ -141,6 +144,11 @@ class History:
             )
         for later in self.calls[call.number :] if call.has_returned else ():
             if later.loop == call.loop and later.has_returned and later.number in kept:
+                if call.place and later.place and call.place.loops != later.place.loops:
+                    raise MismatchError(
+                        f"The commit of {call.place} is no longer kept, so the code after that call would see another "
+                        f"model. To continue the job, let the loop skip its calls before {later.place}."
+                    )
                 return later
         raise MismatchError(f"All hosts that had the commit of {call.place} are gone. --commit-folder prevents that.")
 

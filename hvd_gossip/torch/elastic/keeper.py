@@ -160,8 +160,8 @@ class Keeper:
             if world.current().rank == 0:
                 warn_user(
                     f"The commits of the early calls of {self._place.function}() are no longer kept, so the code "
-                    f"between them sees the state after call {source.number + 1}. Any scores or averages that it "
-                    f"computes for them are wrong. {CURE}"
+                    f"between them sees the state after call {source.number + 1}. That is right only if the loop "
+                    f"counts in the state. {CURE}"
                 )
         self._tracking.source = source.number
         self._tracking.is_frozen = source is not self._call
@@ -235,8 +235,8 @@ class Keeper:
     def _warn_of_drop(self, reason: str) -> None:
         if world.current().rank == 0 and not self._script.has_dropped:
             warn_user(
-                f"The commit of an earlier call is dropped, because {reason}. After a restart, the code that follows "
-                f"that call would see a later model. {CURE}"
+                f"The commit of an earlier call is dropped, because {reason}. A restarted script cannot repeat that "
+                f"call, and has to skip it. {CURE}"
             )
         self._script.has_dropped = True
 

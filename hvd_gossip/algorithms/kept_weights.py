@@ -17,7 +17,6 @@ from torch import Tensor
 from hvd_gossip.algorithms.overwrites import tracing
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.writes import norms
-from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["STARTING_POINT", "KeptWeights", "has_custom_step"]
 
@@ -60,6 +59,7 @@ class KeptWeights:
         self.is_custom = optimizer is not None and has_custom_step(optimizer)
         self.names: set[str] = set()
         self._steps_left = EXAMINED_STEPS if self.is_custom else 0
+        self._overwrites = False
         self._rejected: set[str] = set()
         self._resting_norms: dict[str, float] = {}
         self._before: dict[int, Tensor] = {}
@@ -111,7 +111,11 @@ class KeptWeights:
         self.follow()
 
     def update(self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], *arguments: Any) -> Any:
-        """Return the result of the optimizer's own step, which may lie between two averages."""
+        """Return the result of the optimizer's own step, which may lie between two averages.
+
+        Raises:
+            ValueError: the step overwrites the parameters from weights that cannot be found.
+        """
         self.follow()
         if self._steps_left:
             with torch.no_grad():
@@ -122,20 +126,21 @@ class KeptWeights:
             result = step(*arguments)
         if self._steps_left:
             self._examine(optimizer)
+        # Weights that have not moved yet, as in a warmup, can be found until the last examined step.
+        if self._overwrites and not self.is_needed:
+            raise ValueError(
+                f"The step of {type(optimizer).__name__} overwrites the parameters with weights of its own, which "
+                "undoes every average, so each rank would train alone. Use algorithm='allreduce', or keep these "
+                "weights as tensors in optimizer.state."
+            )
         self.begin(optimizer)
         return result
 
     def _trace(self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], arguments: Sequence[Any]) -> Any:
-        """Take a step, and warn if it overwrites the parameters from weights that have not been found."""
+        """Take a step, and note whether it overwrites the parameters from weights that have not been found."""
         with tracing(trainable(optimizer)) as dependence:
             result = step(*arguments)
-        if dependence.overwrites(trainable(optimizer)):
-            warn_user(
-                f"the step of {type(optimizer).__name__} overwrites the parameters with weights of its own, which "
-                "undoes every average, so each rank trains alone: use algorithm='allreduce', or keep these weights "
-                "as tensors in optimizer.state",
-                RuntimeWarning,
-            )
+        self._overwrites = dependence.overwrites(trainable(optimizer))
         return result
 
     @torch.no_grad()

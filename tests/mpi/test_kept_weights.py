@@ -85,7 +85,7 @@ def test_master_weights_follow_averages_between_steps(here, way):
 
 
 @pytest.mark.parametrize("write", ["copy", "data", "foreach", "no master"])
-def test_master_weights_that_cannot_be_found_get_a_warning(here, write, recwarn):
+def test_master_weights_that_cannot_be_found_are_refused(here, write):
     model = line(10.0)
     master = model.weight.detach().clone()
 
@@ -102,9 +102,22 @@ def test_master_weights_that_cannot_be_found_get_a_warning(here, write, recwarn)
             else:
                 model.weight.copy_(model.weight.float() - 0.01 * model.weight.grad)
 
-    train(model, distribute(Hidden(model.parameters()), "adaptive_groups"), 10)
-    warned = [warning for warning in recwarn if "algorithm='allreduce'" in str(warning.message)]
-    assert len(warned) == (write != "no master" and here.size > 1)
+    optimizer = distribute(Hidden(model.parameters()), "adaptive_groups")
+    train(model, optimizer, 19)
+    if write == "no master" or here.size == 1:
+        train(model, optimizer, 2)
+        return
+    with pytest.raises(ValueError, match="each rank would train alone"):
+        train(model, optimizer, 1)
+
+
+def test_master_weights_that_rest_during_a_warmup_are_not_refused(here):
+    model = line(10.0)
+    optimizer = distribute(MasterSGD(model.parameters(), lr=0.0), "dpsgd")
+    train(model, optimizer, 8)
+    optimizer.param_groups[0]["lr"] = 0.01
+    train(model, optimizer, 20)
+    assert optimizer.gossip.kept_weights.names == ({"master"} if here.size > 1 else set())
 
 
 def test_the_anchor_of_a_regularizer_stays(here):

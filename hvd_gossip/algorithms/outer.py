@@ -17,7 +17,6 @@ delay; Kolehmainen et al., NoLoCo (2025), arXiv:2506.10911, whose rule we interp
 
 from __future__ import annotations
 
-import warnings
 from functools import partial
 from typing import ClassVar, NamedTuple
 
@@ -233,13 +232,16 @@ class NoLoCo(OuterOptimizer):
         super().__init__(period, outer_lr, outer_momentum, delay, xi)
 
     def prepare(self, schedule: Schedule) -> Schedule:
-        """Return the schedule, with a warning if the momentum drives replicas apart on it."""
+        """Return the schedule.
+
+        Raises:
+            ValueError: the momentum drives the replicas apart on it.
+        """
         rounds = tried_rounds(schedule)
         if drives_apart(rounds, self.outer_lr, self.outer_momentum):
             safe = stable_momentum(rounds, self.outer_lr, self.outer_momentum)
-            warnings.warn(
+            raise ValueError(
                 f"algorithm 'noloco' drives replicas apart on graph {schedule.name!r} with outer_momentum = "
-                f"{self.outer_momentum:g}. Use {'a lower outer_lr' if safe is None else f'outer_momentum={safe:g}'}.",
-                stacklevel=2,
+                f"{self.outer_momentum:g}. Use {'a lower outer_lr' if safe is None else f'outer_momentum={safe:g}'}."
             )
         return super().prepare(schedule)

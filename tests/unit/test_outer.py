@@ -1,6 +1,6 @@
 """DiLoCo and NoLoCo beside their papers' rules, written with torch's optimizer and dense matrices."""
 
-import warnings
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -89,10 +89,8 @@ def test_without_an_outer_step_they_are_the_plain_methods(outer, plain):
         ("ring:directed=true", 0.9, True),
     ],
 )
-def test_a_momentum_that_drives_replicas_apart_is_told_before_the_run(graph, momentum, drifts):
+def test_a_momentum_that_drives_replicas_apart_is_refused_before_the_run(graph, momentum, drifts):
     spec, start = f"noloco:period=1,outer_momentum={momentum}", torch.eye(128, dtype=torch.float64)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with pytest.raises(ValueError, match="drives replicas apart") if drifts else nullcontext():
         algorithm(spec).prepare(schedule(graph, 128))
-    assert ["drives replicas apart" in str(warning.message) for warning in caught] == [True] * drifts
     assert (trained(spec, graph, start, 300, lambda x: None).std(dim=0).norm() > 1) == drifts

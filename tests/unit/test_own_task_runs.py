@@ -177,7 +177,6 @@ def test_sparse_gradients_train_as_dense_ones():
 @pytest.mark.parametrize(
     ("code", "message"),
     [
-        ("head = nn.Linear(2, 2); options['loss'] = lambda o, t: head(o).square().mean()", "2 tensors .* not trained"),
         (
             "own = np.random.default_rng(0); options['augment'] = lambda x, _: x + own.random()",
             "generator .* of its own",

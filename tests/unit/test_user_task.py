@@ -117,6 +117,8 @@ def test_any_dataset_of_torch_gives_the_same_batches(tmp_path: Path, dataset: st
         ("models=dict(a=lambda: Branching(3, 2))", r"first test samples: RuntimeError.*line\.py, line 19"),
         ("metric=len", "metric must be an hvd_gossip"),
         ("metric=Metric('seconds', None)", "the metric name 'seconds' is already used"),
+        ("metric=Metric('error', nn.functional.cross_entropy)", r"returned shape \(\) for 20 samples"),
+        ("loss=lambda o, t, head=nn.Linear(2, 2): head(o).square().mean()", "2 tensors .* would not be trained"),
         ("recipe=Recipe(epochs=0)", "epochs"),
     ],
 )
@@ -147,11 +149,6 @@ def test_a_metric_may_be_named_loss_and_all_other_entries_are_known(tmp_path: Pa
     for entries in (record, json.loads((tmp_path / "run" / "merged.json").read_text())):
         assert entries["loss"] == entries["loss_mean"] == 7 > entries["test_loss"]
         assert all(name.startswith(("loss", "test_loss")) for name in entries.keys() - ENTRIES)
-
-
-def test_a_metric_that_is_a_mean_already_is_told(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"returned shape \(\) for 20 samples"):
-        trained(tmp_path, "metric=Metric('error', nn.functional.cross_entropy)")
 
 
 @pytest.mark.parametrize("options", [{}, {"algorithm": "adpsgd"}, {"data": DataConfig(validation=0.1)}])

@@ -57,6 +57,7 @@ def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
     if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
     if is_user_task(config.task):
+        check_metric(model, task, device, title_of(config))
         task = dataclasses.replace(task, min_batch_size=smallest_batch(setup, model, device))
         warn_of_own_generator(task, config)
     if (size := config.data.batch_size or 1) < task.min_batch_size:
@@ -137,12 +138,6 @@ def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: st
     if not (is_lazy or has_new_values or list(map(id, parameters)) != list(map(id, model.parameters()))):
         snapshot.restore()
     model.train()
-    if scores.numel() != (count := count_samples(targets)):
-        warnings.warn(
-            f"{title}: the metric returned shape {tuple(scores.shape)} for {count} samples instead of one "
-            "number per sample. The logged value is the sum of its output divided by the number of samples.",
-            stacklevel=1,
-        )
     if is_dict_batch(given):
         warn_of_unused_entries(model, task, inputs, title)
     return task
@@ -173,6 +168,21 @@ def loss_of_each(task: Task, outputs: Any, targets: Any) -> Tensor:
     return task.loss(outputs, targets).reshape(1).expand(count_samples(targets))
 
 
+@torch.no_grad()
+def check_metric(model: nn.Module, task: Task, device: torch.device, title: str) -> None:
+    """Check that the metric gives one number per sample, since a score is their sum over the number of samples."""
+    inputs, given = first_test_batch(task, device)
+    targets = targets_of(inputs, given)
+    with trial(model, device):
+        scores = task.metric.per_sample(call_model(model.eval(), model, inputs), targets)
+    model.train()
+    if scores.numel() != (count := count_samples(targets)):
+        raise ValueError(
+            f"{title}: the metric must return one number per sample, but returned shape {tuple(scores.shape)} for "
+            f"{count} samples."
+        )
+
+
 def warn_of_unused_entries(model: nn.Module, task: Task, batch: Mapping[str, Any], title: str) -> None:
     """Warn of tensors in a dict that neither the model nor the default loss takes, such as a misspelled mask."""
     used = {id(value) for value in (*keywords_for(model, batch).values(), labels_of(batch))}
@@ -199,7 +209,7 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
     """Return the size below which the last batch of an epoch joins the one before it.
 
     Raises:
-        ValueError: the model fails on a whole training batch too.
+        ValueError: the model fails on a whole training batch too, or the loss has parameters of its own.
     """
     task = setup.task
     if task.min_batch_size > 1:
@@ -227,10 +237,10 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
         others = run(max(2, setup.config.data.batch_size or 1))
         smallest = 2
     if others:
-        warnings.warn(
+        raise ValueError(
             f"{title_of(setup.config)}: the loss depends on {others} tensors that require a gradient but are not "
-            "parameters of the model, so they are not trained. Move them into the model, or freeze them.",
-            stacklevel=1,
+            "parameters of the model, so they would not be trained. Move them into the model, or freeze them with "
+            "requires_grad_(False)."
         )
     if smallest > 1:
         return smallest

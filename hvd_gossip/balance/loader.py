@@ -315,7 +315,7 @@ class BalancedLoader:
             # The open generator refers to this loader, and would keep its persistent workers alive.
             indices.close()
         if current.batches:
-            self._mistakes.check_loop(current, self._pace.count)
+            self._mistakes.check_loop(current, self._pace.count, self._pace.shares)
         self._weight = None
         self.sampler.end_pass(current)
 
@@ -405,7 +405,7 @@ class BalancedLoader:
     def _end_batch(self, current: Pass, part: Part) -> None:
         if message := self._refusal(training.obstacle):
             raise ValueError(message)
-        self._mistakes.check_loop(current, self._pace.count + 1)
+        self._mistakes.check_loop(current, self._pace.count + 1, self._pace.shares)
         self._pace.end_batch(part.shares, self._adapts)
         training.shares = self._pace.shares
         training.loader_remedy = Remedy.CHANGE_SHARES if self._fixed else self._pace.remedy(self._highest)

@@ -205,7 +205,7 @@ class Mistakes:
             self.is_ahead = False
             self._is_weighted = False
 
-    def check_loop(self, current: Pass, batches: int) -> None:
+    def check_loop(self, current: Pass, batches: int, shares: np.ndarray) -> None:
         """Check the script once it has trained on a batch. Until then, it may only be prefetching."""
         self._has_stepped |= current.has_stepped
         training.is_weighted |= self._manual_weighting
@@ -222,8 +222,11 @@ class Mistakes:
         self._may_count_twice = any(map(divides_by_all_tokens, instances_of("transformers.trainer", "Trainer")))
         if self._may_count_twice:
             warn_user(TRAINER)
-        elif not self._is_weighted and (self._adapts or not training.is_timed):
+        elif not self._is_weighted and self._adapts:
             warn_user(UNWEIGHTED)
+        elif not (self._is_weighted or training.is_timed) and shares.min() < shares.max():
+            # Without steps to count, this may be a pass that trains nothing, which must not be stopped.
+            warn_user(UNEQUAL)
 
 
 def check_subsets(checksums: Sequence[int]) -> None:

@@ -392,6 +392,14 @@ def test_unequal_shares_without_weights_stop_all_ranks(clock, batches, steps):
 
 
 @several_ranks
+def test_unequal_shares_without_an_optimizer_or_a_hook_are_only_warned(recwarn):
+    monitor.training.is_timed = False
+    loader = hvd.BalancedLoader(range(99 * 8 * hvd.size()), 8, shares=unequal_shares())
+    assert len(list(loader)) == 99
+    assert [str(warning.message) for warning in recwarn] == [mistakes.UNEQUAL] * (hvd.rank() == 0)
+
+
+@several_ranks
 @pytest.mark.parametrize("manual_weighting", [False, True])
 def test_one_of_two_zipped_loaders_gives_the_weight(clock, manual_weighting):
     dataset = range(20 * 8 * hvd.size())

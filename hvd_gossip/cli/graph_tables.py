@@ -79,7 +79,7 @@ def notes_on_ada(texts: list[str], n: int) -> list[str]:
     """Return a warning if `ada` without options is asked for, since a run fits it to its own length."""
     if ADA not in texts:
         return []
-    return [f"this is {ADA} as in a script. train and simulate run {ADA}:k0={dense_start(n)},over=EPOCHS instead."]
+    return [f"this is {ADA} with its defaults. train and simulate run {ADA}:k0={dense_start(n)},over=EPOCHS instead."]
 
 
 def description_json(description: Description) -> str:

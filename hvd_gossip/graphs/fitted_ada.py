@@ -6,9 +6,13 @@ from typing import NamedTuple
 
 from hvd_gossip.utils import spec_string
 
-__all__ = ["ADA", "Length", "dense_start", "fitted_ada", "length_of"]
+__all__ = ["ADA", "DENSE_START", "SCRIPT_SPEC", "Length", "dense_start", "fitted_ada", "is_unfitted", "length_of"]
 
 ADA = "ada"
+DENSE_START = "dense"
+"""The value of `k0` that stands for `dense_start`."""
+SCRIPT_SPEC = f"{ADA}:k0={DENSE_START},over=EPOCHS"
+"""What a script writes for the graphs of `hvd-gossip train --graph ada`."""
 MAX_START = 112
 """The number of neighbors that Ada's paper starts with on its largest job."""
 
@@ -35,6 +39,18 @@ def length_of(epochs: int | None, rounds: int | None) -> Length | None:
     if epochs is not None and epochs > 1:
         return Length("epoch", epochs)
     return None if rounds is None else Length("round", max(2, rounds))
+
+
+def is_unfitted(spec: str) -> bool:
+    """Return whether a spec string names Ada, but neither its start nor its pace. That is a ring up to 35 replicas.
+
+    Example:
+        >>> is_unfitted("ada"), is_unfitted("ada:weights=lazy"), is_unfitted("ada:over=20"), is_unfitted("ring")
+        (True, True, False, False)
+    """
+    if spec.partition(":")[0].strip() != ADA:
+        return False
+    return {"k0", "gamma", "over"}.isdisjoint(spec_string.parse(spec)[1])
 
 
 def dense_start(n: int) -> int:

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.edges import Pairs, from_pairs
+from hvd_gossip.graphs.fitted_ada import SCRIPT_SPEC, is_unfitted
 from hvd_gossip.graphs.schedules import Schedule, as_schedule
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.weights import reweight, reweight_schedule
@@ -101,7 +102,8 @@ def build_static(text: str, n: int, seed: int = 0) -> Topology:
     """
     graph = build(text, n, seed)
     if not isinstance(graph, Topology):
-        raise ValueError(f"graph {text!r} changes from round to round, but a static graph is required.")
+        advice = f" Use Ada by itself, as {SCRIPT_SPEC!r}." if is_unfitted(text) else ""
+        raise ValueError(f"graph {text!r} changes from round to round, but a static graph is required.{advice}")
     return graph
 
 

@@ -1,7 +1,7 @@
 """Schedules: which graph is used in which round.
 
-A schedule is a function of round and epoch alone. All ranks therefore agree on the graph without a message, and a
-resumed run continues exactly.
+A schedule is a function of round and epoch alone. Ranks that agree on these therefore agree on the graph, and a resumed
+run continues exactly.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from typing import Any, NamedTuple, Protocol, TypeGuard
 
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas, stable_repr
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
+from hvd_gossip.utils.spec_string import check_choice
 
 __all__ = [
+    "CLOCKS",
     "MAX_SAMPLE_ROUNDS",
     "PROBED_ROUNDS",
     "SAMPLE_ROUNDS",
@@ -26,10 +28,12 @@ __all__ = [
     "as_schedule",
     "distinct_topologies",
     "fingerprint",
+    "may_follow_epoch",
     "needs_feedback",
     "sample_rounds",
 ]
 
+CLOCKS = ("epoch", "round")
 SAMPLE_ROUNDS = 32
 """The rounds that represent a schedule without a period."""
 MAX_SAMPLE_ROUNDS = 100_000
@@ -46,7 +50,7 @@ class Schedule(Protocol):
         n: the number of replicas.
         period: the number of rounds after which the graphs repeat, or None.
 
-    The attributes `degree`, `random` and `second_moment` of `FunctionSchedule` are optional, and are used if present.
+    The attributes `degree`, `random`, `second_moment` and `by` of `FunctionSchedule` are used if present.
     """
 
     @property
@@ -92,6 +96,11 @@ class FeedbackSchedule(Schedule, Protocol):
 def needs_feedback(schedule: Schedule) -> TypeGuard[FeedbackSchedule]:
     """Return whether a schedule asks for a measurement after each epoch, so that its graphs are not known before."""
     return all(hasattr(schedule, member) for member in ("measure", "decide", "state_dict", "load_state_dict"))
+
+
+def may_follow_epoch(schedule: Schedule) -> bool:
+    """Return False if a schedule is known to have the same graphs in every epoch."""
+    return schedule.period is None and getattr(schedule, "by", None) != "round"
 
 
 class StaticSchedule:
@@ -143,9 +152,11 @@ class FunctionSchedule:
         degree: the largest in-degree or out-degree of a replica in any round, or None if it is not known.
         random: whether the graph of each round is sampled independently.
         second_moment: the second eigenvalue of E[W^T W] for a random schedule, if known in closed form.
+        by: "epoch" makes a step fail if no epoch has been set. "round" declares that the function ignores the epoch,
+            which saves the small messages with which ranks agree on it.
 
     Raises:
-        ValueError: `period`, `degree` or `second_moment` is out of range. Calling the schedule also raises this error
+        ValueError: `period`, `degree`, `second_moment` or `by` is invalid. Calling the schedule also raises this error
             if the function does not return a graph of n replicas.
 
     Example:
@@ -166,7 +177,11 @@ class FunctionSchedule:
         degree: int | None = None,
         random: bool = False,
         second_moment: float | None = None,
+        by: str | None = None,
     ) -> None:
+        if by is not None:
+            check_choice("clock", by, CLOCKS)
+        self.by = by
         self.name, self.n = name, check_replicas(name, n)
         self.period = None if period is None else check_integer("period", period, graph=name)
         self.degree = None if degree is None else check_integer("degree", degree, minimum=0, graph=name)

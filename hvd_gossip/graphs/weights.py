@@ -151,8 +151,9 @@ def _map_topologies(schedule: Schedule, name: str, function: Callable[[Topology]
 
 def _map_rounds(schedule: Schedule, name: str, function: Callable[[Topology], Topology]) -> FunctionSchedule:
     degree, random = getattr(schedule, "degree", None), getattr(schedule, "random", False)
+    by = getattr(schedule, "by", None)
     return FunctionSchedule(
-        name, schedule.n, lambda round, epoch: function(schedule(round, epoch)), schedule.period, degree, random
+        name, schedule.n, lambda round, epoch: function(schedule(round, epoch)), schedule.period, degree, random, by=by
     )
 
 

@@ -119,6 +119,7 @@ def test_ada_has_no_period_and_is_not_random() -> None:
         ({"k0": 1}, r"k0 must be at least k_min = 2, but got 1"),
         ({"k0": 4, "k_min": 6}, r"k0 must be at least k_min = 6, but got 4"),
         ({"k0": 2.5}, r"got k0 = 2\.5, expected an integer of at least 1"),
+        ({"k0": "full"}, r"k0 must be an integer or 'dense', but got 'full'"),
         ({"k0": True}, r"got k0 = True, expected an integer"),
         ({"k_min": 1}, r"got k_min = 1, expected an integer of at least 2"),
         ({"gamma": -0.1}, r"got gamma = -0\.1, expected a number of at least 0"),

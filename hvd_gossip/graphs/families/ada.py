@@ -15,8 +15,9 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from hvd_gossip.graphs.families.static import complete, ring_lattice
+from hvd_gossip.graphs.fitted_ada import DENSE_START, dense_start
 from hvd_gossip.graphs.registry import register
-from hvd_gossip.graphs.schedules import Decision, FunctionSchedule
+from hvd_gossip.graphs.schedules import CLOCKS, Decision, FunctionSchedule
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
@@ -24,7 +25,6 @@ from hvd_gossip.utils.option_checks import check_flag, check_integer, check_numb
 
 __all__ = ["AdaFeedback", "AdaSchedule", "ada", "ada_feedback"]
 
-CLOCKS = ("epoch", "round")
 QUANTITIES = ("consensus_distance", *MEASURES)
 """What can be measured: the consensus distance, or the mean over all tensors of a dispersion of their norms."""
 
@@ -33,18 +33,16 @@ class AdaSchedule(FunctionSchedule):
     """The schedule that `ada` returns.
 
     Attributes:
-        by: whether its graph follows the "epoch" or the "round".
         is_constant: whether it has a single graph, however long the run is.
     """
 
-    by: str
     is_constant: bool
 
 
 @register
 def ada(
     n: int,
-    k0: int | None = None,
+    k0: int | str | None = None,
     gamma: float | None = None,
     k_min: int = 2,
     by: str = "epoch",
@@ -54,18 +52,19 @@ def ada(
     r"""Return the Ada schedule: a ring lattice whose number of neighbors k decreases with the epoch or round.
 
     `k(e) = max(k0 - int(gamma e), k_min)`. Odd values are rounded down to even ones, and n - 1 or more means the
-    complete graph. In your own training loop, call `optimizer.set_epoch(epoch)` before each epoch.
+    complete graph. In your own training loop, pass "ada:k0=dense,over=EPOCHS" as the graph, and call
+    `optimizer.set_epoch(epoch)` before each epoch.
 
     Args:
         n: the number of replicas, at least 1.
-        k0: the initial number of neighbors, counting both sides (default: n/9 but at least k_min, which gives 112 for
-            1008 replicas).
+        k0: the initial number of neighbors, counting both sides, or "dense" for min(n - 1, 112) (default: n/9 but at
+            least k_min, which gives 112 for 1008 replicas).
         gamma: the number of neighbors that are removed per epoch or round (default: k_min is reached after 100).
         k_min: the final number of neighbors, at least 2.
         by: whether k decreases with the "epoch" or the "round".
         over: an alternative to gamma. k reaches k_min in the last of this many epochs or rounds, and the default k0 is
             at least 2 log2(n). Given "ada" without options, `train`, `simulate`, `GossipStrategy` and `GossipTrainer`
-            set it to the length of the run, and k0 to min(n - 1, 112).
+            set it to the length of the run, and k0 to "dense".
         reverse: whether to use the graphs in reverse order, ending with the densest. Requires `over`.
 
     Raises:
@@ -78,6 +77,8 @@ def ada(
         [10, 10, 8, 8, 2, 2]
         >>> [ada(24, over=5)(round=0, epoch=epoch).degree for epoch in range(5)]
         [10, 8, 6, 4, 2]
+        >>> [ada(24, k0="dense", over=5)(round=0, epoch=epoch).degree for epoch in range(5)]
+        [23, 18, 12, 8, 2]
         >>> [ada(24, over=5, reverse=True)(round=0, epoch=epoch).degree for epoch in range(6)]
         [2, 4, 6, 8, 10, 10]
 
@@ -95,9 +96,7 @@ def ada(
     n, k_min = check_replicas(name, n), check_integer("k_min", k_min, 2, graph=name)
     spec_string.check_choice("clock", by, CLOCKS)
     reverse = check_flag("reverse", reverse, graph=name)
-    # The paper's n/9 is a ring up to 35 replicas.
-    dense = 0 if over is None else min(n - 1, 2 * (n - 1).bit_length())
-    start = max(n // 9, dense, k_min) if k0 is None else check_integer("k0", k0, graph=name)
+    start = _first_neighbors(name, n, k0, k_min, has_length=over is not None)
     rate = (start - k_min) / 100 if gamma is None else gamma
     if over is not None:
         if gamma is not None:
@@ -118,10 +117,22 @@ def ada(
         time = epoch if by == "epoch" else round
         return lattice(ada_neighbors(n, start, rate, k_min, max(0, over - 1 - time) if reverse and over else time))
 
-    schedule = AdaSchedule(name, n, graph, degree=round_to_lattice(n, start))
-    schedule.by = by
+    schedule = AdaSchedule(name, n, graph, degree=round_to_lattice(n, start), by=by)
     schedule.is_constant = rate == 0 or schedule.degree == round_to_lattice(n, k_min)
     return schedule
+
+
+def _first_neighbors(name: str, n: int, k0: int | str | None, k_min: int, has_length: bool) -> int:
+    """Return the number that the option k0 of `ada` stands for."""
+    if k0 == DENSE_START:
+        return max(dense_start(n), k_min)
+    if isinstance(k0, str):
+        raise ValueError(f"graph {name!r}: k0 must be an integer or {DENSE_START!r}, but got {k0!r}.")
+    if k0 is not None:
+        return check_integer("k0", k0, graph=name)
+    # The paper's n/9 is a ring up to 35 replicas.
+    logarithmic = min(n - 1, 2 * (n - 1).bit_length()) if has_length else 0
+    return max(n // 9, logarithmic, k_min)
 
 
 def ada_neighbors(n: int, k0: int, gamma: float, k_min: int, time: int) -> int:

@@ -69,7 +69,8 @@ class ShuffledSchedule(FunctionSchedule):
     def __init__(self, name: str, base: Topology, seed: int) -> None:
         self._base, self._purpose, self._seed = base, name.partition(":")[0], check_integer("seed", seed, minimum=0)
         self._key = zlib.crc32(name.encode()) << 31
-        super().__init__(name, base.n, self._draw, degree=base.degree, random=True, second_moment=_second_moment(base))
+        moment = _second_moment(base)
+        super().__init__(name, base.n, self._draw, degree=base.degree, random=True, second_moment=moment, by="round")
 
     def _draw(self, round: int, epoch: int) -> Shuffled:
         return self._rounds(int(round), 1)[0]

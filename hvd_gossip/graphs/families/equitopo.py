@@ -132,7 +132,7 @@ def od_equidyn(n: int, eta: float = DEFAULT_ETA, seed: int = 0) -> FunctionSched
     # An eigenvalue is 1 - w + w z with z^n = 1. The mean of its squared modulus over all shifts follows from the sum of
     # the powers z^a, which is -1.
     second_moment = (1 - weight) ** 2 + weight**2 - 2 * weight * (1 - weight) / (n - 1) if n > 1 else 0.0
-    return FunctionSchedule(name, n, draw, degree=min(1, n - 1), random=True, second_moment=second_moment)
+    return FunctionSchedule(name, n, draw, degree=min(1, n - 1), random=True, second_moment=second_moment, by="round")
 
 
 @register
@@ -166,7 +166,7 @@ def ou_equidyn(n: int, eta: float = DEFAULT_ETA, seed: int = 0) -> FunctionSched
         return matching_of_shift(f"{name} round {round}", n, a, start, weight)
 
     second_moment = _second_moment_of_pairs(n, weight)
-    return FunctionSchedule(name, n, draw, degree=min(1, n - 1), random=True, second_moment=second_moment)
+    return FunctionSchedule(name, n, draw, degree=min(1, n - 1), random=True, second_moment=second_moment, by="round")
 
 
 def _second_moment_of_pairs(n: int, weight: float) -> float:

@@ -102,7 +102,7 @@ def matcha(n: int, base: str = "ring", budget: float = 0.5, seed: int = 0) -> Fu
         return LocalTopology(f"{name} round {round}", n, ("matcha", base, seed, is_used.tobytes()), neighbors)
 
     degree = int((partners[probabilities > 0] != np.arange(n)).sum(axis=0).max(initial=0))
-    return FunctionSchedule(name, n, draw, degree=degree, random=True, second_moment=second_moment)
+    return FunctionSchedule(name, n, draw, degree=degree, random=True, second_moment=second_moment, by="round")
 
 
 @lru_cache(maxsize=8)

@@ -14,6 +14,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Topology, from_networkx, reweight, schedule
+from hvd_gossip.graphs.fitted_ada import SCRIPT_SPEC, is_unfitted
 from hvd_gossip.graphs.topologies.networkx_view import NetworkxView
 from hvd_gossip.torch.neighbor_ops.weights import parse_scales
 from hvd_gossip.utils.user_warning import warn_user
@@ -99,9 +100,10 @@ def static_topology(graph: Any, n: int) -> Topology:
         graph = ranks.warn_on_rank_0(lambda: from_networkx(graph))
     graph_schedule = ranks.warn_on_rank_0(lambda: schedule(graph, n))
     if graph_schedule.period != 1:
+        spec = SCRIPT_SPEC if is_unfitted(graph_schedule.name) else graph_schedule.name
         raise ValueError(
             f"graph {graph_schedule.name!r} changes from round to round. Pass the graph of a single round: "
-            f"hvd_gossip.graphs.schedule({graph_schedule.name!r}, {n})(round, epoch)"
+            f"hvd_gossip.graphs.schedule({spec!r}, {n})(round, epoch)"
         )
     return graph_schedule(0, 0)
 

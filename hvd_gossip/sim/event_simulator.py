@@ -132,6 +132,7 @@ class EventSimulator:
 
     def run(self, steps: int) -> list[StepLoss]:
         """Run `steps` more steps, counted over all replicas together, and return their losses in order."""
+        self.sim.check_graph()
         if not self._has_begun:
             self._has_begun = True
             for rank in range(self.sim.n):

@@ -118,7 +118,7 @@ class Simulator(Runner):
         options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
         self.stack = Stack(model, n)
-        self._graph_progress = GraphProgress(graph, is_first=True, how="set simulator.epoch")
+        self._graph_progress = GraphProgress(graph, warns=n > 1, how="set simulator.epoch")
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
         self._graph_progress.has_own_epochs = False
         # A clock may wrap the mixer later.
@@ -186,6 +186,14 @@ class Simulator(Runner):
         """
         self._graph_progress.is_watching = False
 
+    def check_graph(self) -> None:
+        """Raise a ValueError if the graph lacks its length, the epoch or measurements.
+
+        :meta private:
+        """
+        if uses_graph(self.requested_algorithm):
+            self._graph_progress.check_step(self._schedule(), self.epoch)
+
     @property
     def n(self) -> int:
         """The number of replicas."""
@@ -218,14 +226,13 @@ class Simulator(Runner):
         Raises:
             ValueError: there is not exactly one batch per replica, or the model cannot be run with these settings.
         """
+        self.check_graph()
         self.gradients.streams.steps = self.step_count
         losses = self.gradients.compute(batches)
         with torch.no_grad():
             if not self._has_stepped:
                 self._begin_training()
             self.begin_step()
-            if self._graph_progress.is_watching and self.n > 1 and uses_graph(self.algorithm):
-                self._graph_progress.check_step(self._schedule(), self.epoch)
             if not self.algorithm.centralized:
                 self.clip_gradients()
             if self.algorithm.capabilities.uses_gradient:

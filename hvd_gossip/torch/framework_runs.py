@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from hvd_gossip.graphs.fitted_ada import dense_start, fitted_ada, length_of
+from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.graphs.fitted_ada import ADA, dense_start, fitted_ada, length_of
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 __all__ = ["RunPlan", "begin_epoch", "begin_run"]
@@ -35,7 +36,7 @@ def begin_run(runner: OptimizerRunner, plan: RunPlan) -> None:
     # A run that resumes within an epoch may not announce that epoch. A loaded one may be the script's own choice.
     if runner.epoch == 0:
         begin_epoch(runner, plan.epochs_done)
-    if not runner.averages_on_graph:
+    if not uses_graph(runner.requested_algorithm):
         return
     rounds = count_rounds(runner, plan)
     if progress.is_bare_ada:
@@ -44,18 +45,19 @@ def begin_run(runner: OptimizerRunner, plan: RunPlan) -> None:
 
 
 def fit_ada(runner: OptimizerRunner, plan: RunPlan, rounds: int | None) -> None:
-    """Replace `ada` by its fitted graph. A resumed run keeps its length, or stays unfitted if it was saved that way."""
+    """Replace `ada` by its fitted graph. A resumed run keeps its length. Without a length, the first step fails."""
     progress = runner.graph_progress
     is_resumed = plan.steps_done > 0 and runner.step_count > 0
-    length = progress.length if is_resumed else length_of(None if plan.has_step_limit else plan.epochs, rounds)
+    length = progress.length if is_resumed else None
+    length = length or length_of(None if plan.has_step_limit else plan.epochs, rounds)
     # Asynchronous ranks have different step counts.
     length = runner.resources.world.bcast(length)
     n = runner.mixer.schedule.n
     if length is not None:
         runner.set_graph(fitted_ada(dense_start(n), length))
         progress.note_fitted(length)
-    elif not is_resumed:
-        progress.warn_of_unknown_length(n)
+    else:
+        progress.follow(ADA)
 
 
 def count_rounds(runner: OptimizerRunner, plan: RunPlan) -> int | None:

@@ -123,13 +123,17 @@ class GossipOptimizer(torch.optim.Optimizer):
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of a graph such as "ada". Call it on all ranks before the first step of each epoch.
 
-        `GossipStrategy` and `GossipTrainer` set the epoch for you, until you call this method yourself.
+        The call does not wait. If ranks have different numbers of batches, all keep an epoch's graph until the last
+        rank with data has left that epoch. `GossipStrategy` and `GossipTrainer` set the epoch for you, until you call
+        this method yourself.
         """
         self.gossip.epoch = int(epoch)
         self.gossip.graph_progress.has_own_epochs = True
 
     def set_graph(self, graph: str | Topology | Schedule) -> None:
         """Switch to another graph, starting with the next step. All ranks must call this method.
+
+        A rank that arrives early takes the remaining steps of the others without data, as in `join`.
 
         The round counter is not reset. An optimizer without a named algorithm switches to "dpsgd" on the new graph, and
         with `set_graph("auto")` to "gossip".
@@ -142,6 +146,7 @@ class GossipOptimizer(torch.optim.Optimizer):
             ValueError: On every rank, if the graph differs between ranks or does not suit the algorithm. The previous
                 graph then stays in use.
         """
+        self.gossip.finish_steps_of_others()
         self.gossip.set_graph(graph)
 
     def step_times(self) -> StepTimes | None:

@@ -79,6 +79,18 @@ def test_ranks_that_have_joined_take_the_steps_of_the_others(survive):
     assert "Traceback" not in job.err
 
 
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(("dead", "step", "batches"), [(3, 4, 5), (0, 11, 6)])
+def test_survivors_with_uneven_shards_agree_on_the_epoch(survive, dead, step, batches):
+    """The rank with the most data dies while others are an epoch ahead, or the one with the least after joining."""
+    job = survive(SCRIPTS / "uneven_epochs.py", str(dead), str(step)).check()
+    epochs = [json.loads(line) for line in job.out.splitlines() if line.startswith("[")]
+    assert [len(own) for own in epochs] == [3 * batches] * 3
+    # Ranks may take the steps around the death alone.
+    assert [own[step + 3 :] for own in epochs] == [[t // batches for t in range(step + 3, 3 * batches)]] * 3
+    assert "Traceback" not in job.err
+
+
 @pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("options", [{}, {"compression": "int4"}], ids=str)
 def test_survivors_of_the_default_are_equal_after_deaths_of_ranks_with_and_without_data(survive, options):

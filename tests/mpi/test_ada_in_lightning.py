@@ -104,10 +104,9 @@ def test_the_longest_shard_gives_the_length():
     check_fitted(trainer, "by=round,over=5")
 
 
-def test_an_unknown_length_gets_a_warning():
-    heard, messages, _ = fit(data=Stream(), max_epochs=1)
-    assert heard == dense_then_ring(0, 4)
-    assert ["unknown length" in message for message in messages] == [True] * (hvd.size() > 1 and hvd.rank() == 0)
+def test_an_unknown_length_is_refused():
+    with pytest.raises(ValueError, match="cannot be fitted to a run of unknown length"):
+        fit(data=Stream(), max_epochs=1)
 
 
 def test_explicit_options_are_kept_and_get_the_epoch():
@@ -116,16 +115,13 @@ def test_explicit_options_are_kept_and_get_the_epoch():
     check_warning(messages, None)
 
 
-@pytest.mark.parametrize(
-    ("graph", "epochs", "warning"),
-    [
-        ("ada:k0=9,gamma=0.01", 2, "never changes in this run"),
-        ("ada_feedback:target=1", 1, "never changes in this run"),
-        ("ada_feedback:target=1", 2, "call schedule.decide"),
-    ],
-)
-def test_a_graph_that_stays_as_it_is_gets_a_warning(graph, epochs, warning):
-    check_warning(fit(graph, max_epochs=epochs)[1], warning)
+def test_a_graph_that_stays_as_it_is_gets_a_warning():
+    check_warning(fit("ada:k0=9,gamma=0.01", max_epochs=2)[1], "never changes in this run")
+
+
+def test_feedback_without_measurements_is_refused():
+    with pytest.raises(ValueError, match=r"call schedule\.decide"):
+        fit("ada_feedback:target=1", max_epochs=2)
 
 
 def test_a_module_that_sets_the_epoch_keeps_its_own():
@@ -153,14 +149,15 @@ def test_a_resumed_run_keeps_its_length(folder, step, steps):
     assert heard == dense_then_ring(*steps)
 
 
-def test_a_checkpoint_without_a_length_keeps_the_unfitted_graph(folder):
-    """Release 0.5.0 saved such states."""
-    heard, messages, _ = fit(path=save(folder, 4, graph="ada:k_min=2"), max_epochs=3)
-    assert heard == dense_then_ring(0, 8)
-    check_warning(messages, 'In a new run, use graph="ada"')
+def test_a_checkpoint_without_a_length_is_fitted_to_the_run(folder):
+    heard, messages, trainer = fit(path=save(folder, 4, graph="ring"), max_epochs=3)
+    check_fitted(trainer, "over=3")
+    check_warning(messages, None)
+    assert heard == dense_then_ring(4, 4)
 
 
-def test_an_epoch_may_end_with_an_overlapped_pass_without_a_step():
+@pytest.mark.parametrize("graph", ["ring", "ada"])
+def test_an_epoch_may_end_with_an_overlapped_pass_without_a_step(graph):
     class Skipping(module_class()):
         automatic_optimization = False
 
@@ -172,6 +169,6 @@ def test_an_epoch_may_end_with_an_overlapped_pass_without_a_step():
                 self.optimizers().step()
 
     model = Skipping()
-    _, _, trainer = fit("ring", model, gossip={"algorithm": "dpsgd:order=awc", "overlap": model.listener}, max_epochs=2)
+    _, _, trainer = fit(graph, model, gossip={"algorithm": "dpsgd:order=awc", "overlap": model.listener}, max_epochs=2)
     runner = trainer.optimizers[0].gossip
-    assert (runner.epoch, runner.step_count) == (1, 6)
+    assert (runner.engine.epoch, runner.step_count) == (1, 6)

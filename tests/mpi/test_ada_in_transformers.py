@@ -75,8 +75,9 @@ def test_explicit_options_are_kept_and_get_the_epoch(data):
     check_warning(messages, None)
 
 
-def test_feedback_warns_that_nobody_decides():
-    check_warning(train("ada_feedback:target=1", num_train_epochs=2)[1], "call schedule.decide")
+def test_feedback_without_measurements_is_refused():
+    with pytest.raises(ValueError, match=r"call schedule\.decide"):
+        train("ada_feedback:target=1", num_train_epochs=2)
 
 
 @pytest.mark.parametrize(("step", "steps"), [(2, (2, 8)), (4, (0, 8)), (6, (0, 6))])

@@ -1,4 +1,4 @@
-"""Ada's graphs in a plain loop: they follow the epoch, or a warning says why they do not."""
+"""Ada's graphs in a plain loop: they follow the epoch, or the first step says what they lack."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from hvd_gossip import graphs, torch as hvd
-from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.graphs import FunctionSchedule
 
 pytestmark = pytest.mark.usefixtures("initialized")
@@ -44,12 +43,11 @@ def graph_warnings():
     messages += [text for warning in caught if (text := str(warning.message)).startswith("graph '")]
 
 
-def check_warning(messages, expected, is_everywhere=False):
+def check_warning(messages, expected):
     """Check that rank 0 has warned once, or not at all for None. With 2 or 3 ranks no lattice can change."""
     if hvd.size() < 4:
         expected = "Ada needs at least 4 replicas" if hvd.size() > 1 else None
-        is_everywhere = False
-    is_due = expected is not None and (is_everywhere or hvd.rank() == 0)
+    is_due = expected is not None and hvd.rank() == 0
     assert [expected in message for message in messages] == [True] * is_due, messages
 
 
@@ -83,7 +81,7 @@ def no_epoch(optimizer, epoch):
 
 
 def dense(options=""):
-    return f"ada:k0={max(2, hvd.size() - 1)},over=2{options}"
+    return f"ada:k0=dense,over=2{options}"
 
 
 def test_a_graph_that_gets_its_epochs_changes_without_a_warning():
@@ -98,38 +96,96 @@ def test_rounds_need_no_epoch():
     check_warning(messages, None)
 
 
-@pytest.mark.parametrize(("weights", "algorithm"), [("", "auto"), (",weights=lazy", "auto"), ("", "push_sum")])
-def test_each_rank_warns_of_a_missing_epoch(weights, algorithm):
-    heard, messages = train(dense(weights), no_epoch, algorithm=algorithm)
-    assert heard == dense_then_ring(4, 0)
-    check_warning(messages, "Call optimizer.set_epoch(epoch) on all ranks", is_everywhere=True)
+@pytest.mark.parametrize(
+    ("weights", "algorithm"), [("", "auto"), (",weights=lazy", "auto"), ("", "push_sum"), ("", "adpsgd")]
+)
+def test_a_missing_epoch_stops_the_first_step(weights, algorithm):
+    model = Listener()
+    optimizer = distributed(model, dense(weights), algorithm=algorithm)
+    model()["loss"].backward()
+    with pytest.raises(ValueError, match=r"has not been given one. Call optimizer.set_epoch\(epoch\) on all ranks"):
+        optimizer.step()
+    assert not model.weight.any()
+    optimizer.set_epoch(0)
+    with graph_warnings():
+        optimizer.step()
+    assert optimizer.gossip.step_count == 1
 
 
-def test_a_graph_that_is_set_later_is_watched():
+def test_all_ranks_stop_if_one_sets_no_epoch():
+    def on_others(optimizer, epoch):
+        if hvd.rank():
+            optimizer.set_epoch(epoch)
+
+    with pytest.raises(ValueError, match="has not been given one" + r".*\(on rank 0\)" * (hvd.size() > 1)):
+        train(dense(), on_others)
+
+
+def test_a_custom_schedule_can_demand_the_epoch():
+    ring = graphs.ring(hvd.size())
+    with pytest.raises(ValueError, match="graph 'own' changes with the epoch"):
+        train(FunctionSchedule("own", hvd.size(), lambda round, epoch: ring, by="epoch"), no_epoch)
+
+
+def test_a_graph_that_is_set_later_is_checked():
     def switch(optimizer, epoch):
         if epoch == 1:
             optimizer.set_graph(graphs.schedule(dense(), hvd.size()))
 
-    heard, messages = train("ring", switch)
-    assert heard == dense_then_ring(2, 2)[::-1]
-    check_warning(messages, "Call optimizer.set_epoch(epoch) on all ranks", is_everywhere=True)
+    with pytest.raises(ValueError, match="has not been given one"):
+        train("ring", switch)
 
 
-def test_ada_without_options_stays_a_ring_and_names_the_spec_to_write():
-    heard, messages = train("ada")
+@pytest.mark.parametrize("graph", ["ada", "ada:weights=lazy", "ada:by=round", graphs.ada])
+@pytest.mark.parametrize("is_set_later", [False, True])
+def test_ada_without_a_length_is_refused(graph, is_set_later):
+    graph = graph(hvd.size()) if callable(graph) else graph
+
+    def switch(optimizer, epoch):
+        optimizer.set_epoch(epoch)
+        if epoch and is_set_later:
+            optimizer.set_graph(graph)
+
+    with pytest.raises(ValueError, match='needs the length of the run. Use graph="ada:k0=dense,over=EPOCHS"'):
+        train("ring" if is_set_later else graph, switch)
+
+
+@pytest.mark.parametrize("graph", ["ada", "periodic:base=ada", "hierarchical:outer=ada"])
+def test_ada_is_no_static_graph(graph):
+    with pytest.raises(ValueError, match="ada:k0=dense,over=EPOCHS"):
+        hvd.set_topology(graph)
+
+
+def test_a_graph_that_cannot_change_gets_a_warning():
+    heard, messages = train("ada:k0=2")
     assert heard == dense_then_ring(0, 4)
-    check_warning(messages, f'keeps 2 neighbors. Use graph="ada:k0={hvd.size() - 1},over=E"')
+    check_warning(messages, 'keeps 2 neighbors. Use graph="ada:k0=dense,over=EPOCHS"')
 
 
-def test_many_ranks_are_told_of_both_the_epoch_and_the_spec():
-    with pytest.warns(UserWarning, match='set_epoch.* takes 100 epochs, so use graph="ada:k0=95,over=E"'):
-        GraphProgress("ada", is_first=True).check_step(graphs.ada(96), epoch=0)
+@pytest.mark.parametrize(("is_named", "last_epoch"), [(True, 0), (False, 1)])
+def test_feedback_without_measurements_is_refused(is_named, last_epoch):
+    epochs = []
+
+    def note(optimizer, epoch):
+        optimizer.set_epoch(epoch)
+        epochs.append(epoch)
+
+    with pytest.raises(ValueError, match=r"needs measurements.*call schedule.decide\(epoch, measured\)"):
+        train("ada_feedback:target=1" if is_named else graphs.ada_feedback(hvd.size(), 1.0), note)
+    assert epochs[-1] == last_epoch
 
 
-def test_feedback_warns_without_decisions():
-    heard, messages = train("ada_feedback:target=1")
-    assert heard == dense_then_ring(0, 4)
-    check_warning(messages, "call schedule.decide(epoch, measured)")
+@ON_FOUR_RANKS
+def test_ranks_that_decide_differently_are_refused():
+    schedule = graphs.ada_feedback(hvd.size(), target=1.0)
+
+    def decide(optimizer, epoch):
+        optimizer.set_epoch(epoch)
+        if epoch:
+            schedule.decide(epoch, 9.0 * hvd.rank())
+
+    with pytest.raises(ValueError, match="differs between ranks in epoch 1"):
+        train(schedule, decide)
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "push_sum"])

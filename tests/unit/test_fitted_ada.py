@@ -9,6 +9,7 @@ import torch
 import yaml
 from run_folders import write_run
 
+from hvd_gossip import graphs
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench.experiment import Experiment, run_specs
 from hvd_gossip.dbench.report import groups
@@ -111,13 +112,24 @@ def take_step(sim):
 
 @pytest.mark.parametrize(
     ("graph", "message"),
-    [("ada:k0=6,over=3", "has not been given one. Set simulator.epoch"), ("ada", "never changes.*k0=7,over=E")],
+    [
+        ("ada:k0=6,over=3", "has not been given one. Set simulator.epoch"),
+        ("ada", "needs the length of the run.*ada:k0=dense,over=EPOCHS"),
+        ("ada_feedback:target=1", "needs measurements"),
+    ],
 )
-def test_the_simulator_warns_once_if_ada_stays_as_it_is(graph, message):
+def test_the_simulator_refuses_a_graph_that_cannot_advance(graph, message):
     sim = simulator_on(graph)
-    with pytest.warns(UserWarning, match=message):
+    with pytest.raises(ValueError, match=message):
         take_step(sim)
-    take_step(sim)
+    assert sim.step_count == 0
+
+
+@pytest.mark.parametrize("n", [1, 4, 32, 200])
+def test_a_dense_start_has_the_graphs_of_the_command(n):
+    dense = graphs.schedule("ada:k0=dense,over=7", n)
+    fitted = graphs.schedule(f"ada:k0={dense_start(n)},over=7", n)
+    assert [dense(0, epoch).name for epoch in range(7)] == [fitted(0, epoch).name for epoch in range(7)]
 
 
 def test_the_simulator_follows_the_epochs_that_it_is_given():

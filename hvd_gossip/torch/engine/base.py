@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.balance.monitor import StepMonitor
 from hvd_gossip.comm.mixers.base import RankMixer
@@ -47,6 +48,9 @@ class Owner(Protocol):
     step_count: int
     epoch: int
     idle_steps: int
+    is_idle: bool
+    algorithm: Algorithm
+    graph_progress: GraphProgress
     monitor: StepMonitor
     reports_payoff: bool
     may_edit_gradients: bool

@@ -11,13 +11,18 @@ import torch
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
-from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.notices import warn_of_short_steps, warn_of_unused_options
 from hvd_gossip.algorithms.runner import needs_feedback_loop
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
-from hvd_gossip.comm.collectives.joined_steps import announce_step, forget_undone_steps, register_steps
+from hvd_gossip.comm.collectives.joined_steps import (
+    announce_step,
+    forget_undone_steps,
+    register_steps,
+    serve_until_all_join,
+)
+from hvd_gossip.comm.collectives.process_set import coordinator_of, global_process_set
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
@@ -65,7 +70,9 @@ class OptimizerRunner:
         algorithm: the same, except that a single replica takes plain steps.
         engine: takes the steps. After loading, it may belong to another method until the next step begins.
         monitor: compares the times of the ranks' steps.
-        graph_progress: warns if an adaptive graph does not advance.
+        graph_progress: checks that an adaptive graph can advance.
+        epoch: the epoch that this rank has set. The engine's `epoch` is that of the graph in use.
+        is_idle: whether this rank takes the current step only for the sake of others.
         idle_steps: the number of steps that this rank has taken only for the sake of others, as in `join`.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
         observers: are called in each step, between the local update and the average that follows.
@@ -102,8 +109,9 @@ class OptimizerRunner:
         self.warns_of_nan = True
         self.may_edit_gradients = True
         self._world = resources.world
-        self.graph_progress = GraphProgress(mixers.graph, is_first=self._world.rank == 0)
+        self.graph_progress = GraphProgress(mixers.graph, warns=self._world.rank == 0 and self._world.size > 1)
         self._number: int | None = None
+        self._has_begun_step = False
         self._loaded: Mapping[str, Any] | None = None
         self._engines: dict[type[Engine], Engine] = {}
         self.parameters = OptimizerParameters(optimizer, names, self._world)
@@ -120,7 +128,7 @@ class OptimizerRunner:
         watch_blocking_calls(self._joining_ranks)
         self.monitor = StepMonitor(self._obstacle_to_balancing())
         self._connect_monitor()
-        self._is_idle = False
+        self.is_idle = False
 
     def _obstacle_to_balancing(self) -> Obstacle | None:
         if self.requested_algorithm.asynchronous:
@@ -150,15 +158,14 @@ class OptimizerRunner:
             with Blocked():
                 result = self._take_step(partial(timer.compute, update), closure)
                 first = next(iter(self.parameters.tensors), None)
-                self.monitor.end_step(first, not self._is_idle, self.algorithm.centralized)
+                self.monitor.end_step(first, not self.is_idle, self.algorithm.centralized)
         return loss if closure is None else result
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
         with torch.no_grad():
             self.begin_step()
-            if self.graph_progress.is_watching and self.averages_on_graph:
-                self.graph_progress.check_step(self.engine.mixer.schedule, self.epoch)
             result = self.engine.step(update, closure)
+            self._has_begun_step = False
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
         return result
@@ -168,6 +175,7 @@ class OptimizerRunner:
         self._world.check_in_use()
         self._check_cuda_graphs()
         announce_step(self._number, self.step_count + 1)
+        self._has_begun_step = True
         self.before_step(self.user_optimizer)
         self.engine.finish()
         if self.mixers.automatic and self.mixers.automatic.is_open:
@@ -266,6 +274,16 @@ class OptimizerRunner:
         if self.awaits_first_step:
             self._number = register_steps(self, self._joining_ranks)
 
+    def finish_steps_of_others(self) -> None:
+        """Before `set_graph`, take the steps that ranks with more data have yet to take on the old graph."""
+        self._world.check_in_use()
+        # In the middle of a step, all ranks are in that step.
+        if self._number is None or self._has_begun_step:
+            return
+        serve_until_all_join(coordinator_of(global_process_set))
+        # A rank that has called `join` instead has been released too, and must not go on unnoticed.
+        self._joining_ranks.barrier("call optimizer.set_graph", kind="set_graph")
+
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks. What is left of an incomplete accumulation stays as it is."""
         self.engine.discard()
@@ -275,11 +293,11 @@ class OptimizerRunner:
             # They may be views of the flat gradients, which the step overwrites.
             gradients = copy_gradients(parameters)
         self.idle_steps += 1
-        self._is_idle = True
+        self.is_idle = True
         with self.backward_passes.set_aside():
             self.user_optimizer.zero_grad()
             self.user_optimizer.step()
-        self._is_idle = False
+        self.is_idle = False
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
 
@@ -433,11 +451,6 @@ class OptimizerRunner:
     def shares_gradients(self) -> bool:
         """Whether several ranks step with the same gradient."""
         return self.algorithm.centralized or self.engine.shares_gradients
-
-    @property
-    def averages_on_graph(self) -> bool:
-        """Whether there are several ranks, and their algorithm uses the graph that it is given."""
-        return self._world.size > 1 and uses_graph(self.algorithm)
 
     @property
     def _joining_ranks(self) -> World:

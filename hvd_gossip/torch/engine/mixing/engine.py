@@ -5,6 +5,7 @@
 - `Baseline` averages them during the backward pass instead, if the algorithm is plain allreduce.
 - `RankState` holds the state of the algorithm, and lets it follow what the script writes or loads.
 - `PendingWork` owns the averages that run in the background.
+- `StepEpochs` chooses the epoch whose graph all ranks use.
 - `RankFeedback` measures the replicas, and applies the gain.
 """
 
@@ -21,7 +22,7 @@ from torch import Tensor
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.adaptive_groups import build_controllers
 from hvd_gossip.algorithms.allreduce import Allreduce
-from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer
+from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer, uses_graph
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block
 from hvd_gossip.algorithms.kept_weights import KeptWeights
@@ -39,6 +40,7 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
 from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
+from hvd_gossip.torch.engine.mixing.epochs import StepEpochs
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
 from hvd_gossip.torch.engine.mixing.gradients import GradientExchange
 from hvd_gossip.torch.engine.mixing.overlap import ParameterGuard, warn_of_blocking
@@ -76,6 +78,7 @@ class MixingEngine(Runner, Engine):
         self.pending = PendingWork(self.mixer, self.algorithm.name, self._world)
         weakref.finalize(self, self.pending.release).atexit = False
         self._state = RankState(self._buffers, self.pending, self._resources)
+        self._epochs = StepEpochs(runner)
         self._callbacks: list[AfterAverage] = []
         # This is kept while D-PSGD has replaced adaptive groups.
         self._rank_feedback = self._build_feedback()
@@ -154,6 +157,9 @@ class MixingEngine(Runner, Engine):
     def begin_step(self) -> None:
         self.step_count = self._runner.step_count
         self.epoch = self._runner.epoch
+        if uses_graph(self.requested_algorithm):
+            number = self.algorithm.round_of(self.step_count)
+            self.epoch = self._epochs.choose(self.mixer.schedule, number, self._guard, self.pending.has_started_early)
         super().begin_step()
 
     def step(self, update: Update, closure: Closure | None) -> Any:
@@ -191,6 +197,7 @@ class MixingEngine(Runner, Engine):
             self._follow_writes(x)
             self.finish_step(update_buffers)
             runner.step_count = self.step_count
+            self._epochs.end_step()
             self._state.writes.end_step(self.algorithm, x, self._state.value)
             self.pending.end_step()
         self.pending.when_averaged(partial(after_average, self._callbacks, kept_weights))
@@ -335,6 +342,7 @@ class MixingEngine(Runner, Engine):
         # An average that was under way is dropped, on all ranks alike.
         self.pending.use(mixer)
         self._state.writes.disconnect()
+        self._epochs.disconnect()
         self.replace_mixer(mixer)
         self._runner.select_parameters()
         self._flatten()
@@ -355,6 +363,7 @@ class MixingEngine(Runner, Engine):
             self._rank_feedback.averages.reset()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
+        self._epochs.restart()
         if self.algorithm.requirements.static and self._runner.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
             self._state.writes.has_replaced = True
@@ -400,6 +409,8 @@ class MixingEngine(Runner, Engine):
         self.finish()
         if self.feedback:
             self.feedback.averages.suspend()
+        if self.pending.has_started_early:
+            self._epochs.restart()
         with self._parameters.following_average():
             self.pending.cancel()
 

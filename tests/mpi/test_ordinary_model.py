@@ -6,6 +6,7 @@ import os
 import threading
 import time
 import weakref
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -136,12 +137,12 @@ def test_two_optimizers_take_turns_on_one_model(here, path, options):
 
 
 @pytest.mark.parametrize("algorithm", ["d2", "gradient_tracking"])
-def test_the_state_of_another_rank_is_told(here, algorithm, recwarn):
+def test_the_state_of_another_rank_is_refused_during_training(here, algorithm):
     optimizer = distribute(model := line(here.rank), algorithm=algorithm)
     train(model, optimizer)
-    optimizer.load_state_dict(here.bcast(optimizer.state_dict()))
-    train(model, optimizer)
-    assert any("state of another rank" in str(warning.message) for warning in recwarn) == (here.rank > 0)
+    optimizer.load_state_dict(here.allgather(optimizer.state_dict())[here.rank - 1])
+    with pytest.raises(ValueError, match="state of another rank") if here.size > 1 else nullcontext():
+        train(model, optimizer)
 
 
 def test_a_dropped_asynchronous_optimizer_counts_no_backward_passes(here):

@@ -14,7 +14,6 @@ from hvd_gossip.torch.engine.loaded_state import Loaded, Places, carry_over, com
 from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 from hvd_gossip.torch.engine.mixing.writes import StateWrites
-from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["RankState"]
 
@@ -45,8 +44,9 @@ class RankState(AlgorithmState):
     def create(self, algorithm: Algorithm, x: Buffers) -> None:
         self._buffers.restore_copies()
         if self._is_foreign:
-            warn_user(
-                f"This rank has loaded the state of another rank, with which algorithm {algorithm.name!r} may "
+            # Before the first step, all ranks reset such a state together. Later, no rank sees another's load.
+            raise ValueError(
+                f"This rank has loaded the state of another rank, with which algorithm {algorithm.name!r} would "
                 "drift. Let each rank load its own state, or call hvd.broadcast_optimizer_state(optimizer) afterwards."
             )
         flat = self._buffers.flat

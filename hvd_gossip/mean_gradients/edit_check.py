@@ -139,16 +139,22 @@ class EditCheck:
             old[after.sparse] = 0
             new[self._before.sparse] = 0
         lowest, highest = factor_bounds(old, new, self._tolerances * abs(new) + self._tiny)
-        # Only the peaks lie at other positions on each rank.
-        removed = np.where(new == 0, np.nan_to_num(abs(old), nan=np.inf), 0)[:, :LENGTH]
-        is_kept = (np.isfinite(new) & (new != 0))[:, :LENGTH]
-        maxima = self._maxima(np.column_stack([lowest, -highest, removed, is_kept]))
-        lowest, negated_highest, removed, is_kept = np.split(maxima, [1, 2, 2 + LENGTH], axis=1)
+        removed = np.where(new == 0, np.nan_to_num(abs(old), nan=np.inf), 0)
+        values = np.where(np.isfinite(new), new, 0)
+        # The peaks lie at other positions on each rank, so they count only for the factor.
+        signed = np.hstack([values[:, :LENGTH], -values[:, :LENGTH]])
+        if not new.any():
+            signed[:] = -np.inf
+        maxima = self._maxima(np.column_stack([lowest, -highest, removed[:, :LENGTH], signed]))
+        lowest, negated_highest, removed, tops, negated_bottoms = np.hsplit(maxima, np.cumsum([1, 1, LENGTH, LENGTH]))
         smallest_factor = np.maximum(np.maximum(lowest, negated_highest), 0)
         with np.errstate(all="ignore"):
             # A small entry may become zero through the factor alone.
             is_masked = removed * smallest_factor > self._tiny
-        return self._first_of((lowest > -negated_highest) | (is_masked & (is_kept > 0)))
+        is_kept = np.maximum(tops, negated_bottoms) > 0
+        # Equal gradients are their own mean. The script, or a second optimizer, may have averaged them already.
+        differs = (tops > -negated_bottoms).any(1, keepdims=True)
+        return self._first_of(differs & ((lowest > -negated_highest) | (is_masked & is_kept)))
 
     def find_unequal_mean(self) -> Tensor | None:
         """Return a parameter whose gradient differs by more than rounding. All ranks call this, and agree."""

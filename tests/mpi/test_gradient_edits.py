@@ -162,6 +162,7 @@ def test_a_rank_that_has_joined_accepts_a_factor(options):
     assert_trained_alike(script, alone, options["compression"])
 
 
+@pytest.mark.ranks(4, reason="several ranks have to go on")
 def test_a_rank_that_has_joined_shares_the_error(initialized):
     script = Script()
     before = script.train(range(4))
@@ -202,6 +203,23 @@ def test_hooks_of_the_backward_pass_act_on_each_ranks_own_gradient(options):
     script, own = Script(**options), Script(**options, backward_passes_per_step=2)
     script.model[2].weight.register_post_accumulate_grad_hook(lambda p: HARMFUL["clamped"](p) is None or None)
     assert torch.equal(script.train(range(4)), own.train(range(4), from_step(0, HARMFUL["clamped"])))
+
+
+@pytest.mark.parametrize("averager", ["script", "optimizer"])
+def test_gradients_may_have_been_averaged_already(initialized, averager):
+    def average(script, step):
+        if averager == "optimizer":
+            earlier.step()
+        else:
+            hvd.allreduce_(script.model[2].weight.grad)
+
+    script, alone = Script(is_alone=True), Script(is_alone=True)
+    script.ranks = [hvd.rank()]
+    earlier = hvd.DistributedOptimizer(torch.optim.SGD(script.model[2].parameters(), lr=0))
+    script.optimizer = hvd.DistributedOptimizer(script.optimizer)
+    script.train(range(3), average)
+    alone.train(range(3))
+    assert_trained_alike(script, alone, None)
 
 
 def test_means_that_differ_are_refused_unless_by_rounding(initialized):

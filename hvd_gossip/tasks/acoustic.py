@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 import numpy as np
 import torch
 
-from hvd_gossip.tasks.base import Recipe, Task
+from hvd_gossip.tasks.base import Task
 from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.tasks.hmm import bayes_accuracy, phone_model
 from hvd_gossip.tasks.kaldi import has_kaldi_files, kaldi_speech
-from hvd_gossip.tasks.recorded_speech import recorded_speech
+from hvd_gossip.tasks.recorded_speech import RECIPE, recorded_speech
 from hvd_gossip.tasks.recordings import find_recordings
 from hvd_gossip.tasks.speech import WINDOW_LENGTH, Windows, cut_windows, speech_task
 
@@ -68,7 +69,7 @@ def drawn_speech() -> Task:
         target=0.88,
         labels=train.labels[:, WINDOW_LENGTH // 2],
         groups=torch.arange(len(train)) // (UTTERANCE_LENGTH // WINDOW_LENGTH),
-        recipe=Recipe(epochs=5, batch_size=32, lr=0.1),
+        recipe=dataclasses.replace(RECIPE, epochs=5),
     )
 
 

@@ -113,7 +113,7 @@ class Recipe:
             training process, with one generator per replica.
         vmap_on_gpu: whether a simulation on a GPU ignores `channels_last` and uses tf32 for the precision auto, so that
             `torch.func.vmap` can compute replicas together. This suits models that are too small to keep a GPU busy.
-        by_model: the fields that differ for some models, as in `{"gpt": {"lr": 0.1}}`.
+        by_model: the `lr` and `max_lr` of models that need their own, as in `{"gpt": {"lr": 0.1}}`.
     """
 
     epochs: int = 10
@@ -136,7 +136,7 @@ class Recipe:
     by_model: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, hash=False)
 
     def for_model(self, name: str) -> Recipe:
-        """Return the recipe with the fields that `by_model` gives for a model."""
+        """Return the recipe with the learning rates that `by_model` gives for a model."""
         return replace(self, **self.by_model.get(name, {}))
 
 

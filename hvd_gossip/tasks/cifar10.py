@@ -37,6 +37,7 @@ RECIPE = large_recipe(
     channels_last=True,
     workers=2,
     vmap_on_gpu=True,
+    by_model={name: {"lr": 0.01, "max_lr": 0.03} for name in ("cnn", "mlp")},
 )
 
 

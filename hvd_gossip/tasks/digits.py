@@ -37,4 +37,5 @@ def digits(folder: str | None = None) -> Task:
         (pixels[TEST_SAMPLES:], labels[TEST_SAMPLES:]), (pixels[:TEST_SAMPLES], labels[:TEST_SAMPLES])
     )
     source = "scikit-learn, doi:10.24432/C50P49; recipe and target: our own"
-    return image_task("digits", train, test, 10, "cnn", source, target=0.97, recipe=Recipe(max_lr=0.08))
+    recipe = Recipe(max_lr=0.08, by_model={"resnet50": {"lr": 0.01, "max_lr": 0.01}})
+    return image_task("digits", train, test, 10, "cnn", source, target=0.97, recipe=recipe)

@@ -10,12 +10,14 @@ from pathlib import Path
 
 import numpy as np
 
-from hvd_gossip.tasks.base import DataSummary, Task, numbered_classes
+from hvd_gossip.models import IMAGE_MODELS
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes
 from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import image_task, labels_are_valid, normalize_pair
 
 __all__ = ["FILES", "fashion_mnist", "read_idx"]
 
+RECIPE = Recipe(by_model={name: {"max_lr": 0.02 if name == "resnet50" else 0.08} for name in IMAGE_MODELS})
 FILES = (
     "train-images-idx3-ubyte",
     "train-labels-idx1-ubyte",
@@ -56,7 +58,7 @@ def fashion_mnist(folder: str | None = None) -> Task:
     )
     source = "arXiv:1708.07747; recipe and target: our own"
     summary = DataSummary(numbered_classes(10), FILES[2:])
-    return image_task("fashion_mnist", train, test, 10, "cnn", source, target=0.91, summary=summary)
+    return image_task("fashion_mnist", train, test, 10, "cnn", source, target=0.91, recipe=RECIPE, summary=summary)
 
 
 def check_pair(path: Path, pixels: np.ndarray, labels: np.ndarray) -> None:

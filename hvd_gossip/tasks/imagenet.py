@@ -53,6 +53,7 @@ RECIPE = large_recipe(
     max_global_batch=16384,
     channels_last=True,
     workers=12,
+    by_model={name: {"lr": 0.0005, "max_lr": 0.001} for name in ("cnn", "mlp")},
 )
 
 

@@ -16,6 +16,13 @@ MIN_COUNT = 3
 """Rarer words count as unknown."""
 TEST_STRIDE = 10
 """Every tenth topic is for testing."""
+RECIPE = Recipe(
+    epochs=10,
+    batch_size=16,
+    lr=0.5,
+    weight_decay=0.0,
+    by_model={"lstm": {"max_lr": 2.0}, "lstm_small": {"max_lr": 2.0}, "gpt": {"lr": 0.05, "max_lr": 0.2}},
+)
 
 
 def python_topics(folder: str | None = None) -> Task:
@@ -45,7 +52,7 @@ def python_topics(folder: str | None = None) -> Task:
         width=128,
         dropout=0.0,
         target=55.0,
-        recipe=Recipe(epochs=10, batch_size=16, lr=0.5, weight_decay=0.0),
+        recipe=RECIPE,
     )
 
 

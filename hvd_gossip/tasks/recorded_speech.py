@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
+from hvd_gossip.models import SPEECH_MODELS
 from hvd_gossip.tasks.base import DataSummary, Recipe, Task
 from hvd_gossip.tasks.cache import cached, file_stamps
 from hvd_gossip.tasks.filterbank import FRAME_SHIFT, MEL_BINS, frame_centers, read_features, read_header
@@ -30,7 +31,7 @@ from hvd_gossip.utils.terminal import is_terminal
 
 __all__ = ["recorded_speech"]
 
-RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1)
+RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1, by_model={name: {"max_lr": 0.8} for name in SPEECH_MODELS})
 FRAME_BYTES = 4 * MEL_BINS + 8
 """The size of a frame's features and label on disk."""
 UNLABELED = "recordings in which unlabeled frames, or those of another tier's speaker, are skipped"

@@ -148,6 +148,19 @@ def check_kinds(task: Task) -> None:
     if (size := task.test_batch_size) is not None and (not isinstance(size, int) or size < 1):
         raise SampleError(f"test_batch_size must be a positive integer or None, but got {size!r}.")
     check_settings(task.recipe)
+    check_by_model(task.recipe)
+
+
+def check_by_model(recipe: Recipe) -> None:
+    """Check that a recipe gives its models nothing but positive learning rates."""
+    models = recipe.by_model.values() if isinstance(recipe.by_model, Mapping) else [None]
+    for fields in models:
+        has_names = isinstance(fields, Mapping) and fields.keys() <= {"lr", "max_lr"}
+        if not has_names or not all(isinstance(rate, int | float) and 0 < rate < math.inf for rate in fields.values()):
+            raise SampleError(
+                "recipe.by_model must map model names to a positive lr or max_lr, as in {'gpt': {'lr': 0.1}}, but got "
+                f"{recipe.by_model!r}."
+            )
 
 
 def check_settings(recipe: Recipe) -> None:

@@ -23,7 +23,14 @@ PIECE_LENGTH = 2**20
 LINE_END = re.compile("[\n\v\f\x1c-\x1e\x85\u2028\u2029]")
 """Those of `str.splitlines`."""
 RECIPE = large_recipe(
-    epochs=40, batch_size=20, lr=0.5, weight_decay=0.0, max_lr=15.0, max_global_batch=960, clip_norm=0.25
+    epochs=40,
+    batch_size=20,
+    lr=0.5,
+    weight_decay=0.0,
+    max_lr=15.0,
+    max_global_batch=960,
+    clip_norm=0.25,
+    by_model={"gpt": {"max_lr": 2.0}},
 )
 
 

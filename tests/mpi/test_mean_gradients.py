@@ -211,12 +211,11 @@ def test_overlap_changes_no_bit(monkeypatch):
 
 
 @several_ranks
-@pytest.mark.filterwarnings("ignore:The gradients were changed")
 @pytest.mark.parametrize("edited_layer", [None, 0, 4])
 @pytest.mark.parametrize("loses_sizes", [False, True])
 def test_a_large_first_layer_travels_without_a_copy_and_with_the_same_bits(edited_layer, loses_sizes, monkeypatch):
     def before_step(script, step):
-        if (step, hvd.rank()) == (3, 1) and edited_layer is not None:
+        if step == 3 and edited_layer is not None:
             script.model[edited_layer].weight.grad.data.mul_(3)
 
     def train():

@@ -23,12 +23,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
+from hvd_gossip.algorithms.base import LocalOptimizer, State
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.feedback.controller import Controller, Groups, Plan
+from hvd_gossip.algorithms.feedback.controller import Controller, Groups
 from hvd_gossip.algorithms.feedback.delays import Delays
 from hvd_gossip.algorithms.feedback.ladders import BitLadder, GroupLadder
-from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.compression.few_bits import MAX_BITS
 from hvd_gossip.graphs.registry import AUTO, is_auto
@@ -36,7 +35,7 @@ from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
-__all__ = ["FEW_BITS", "AdaptiveGroups", "build_controllers", "with_few_bits"]
+__all__ = ["FEW_BITS", "AdaptiveGroups", "with_few_bits"]
 
 FEW_BITS = "adaptive_groups:bits=auto"
 """The spec string of what gossip does between nodes."""
@@ -90,18 +89,11 @@ class AdaptiveGroups(DPSGD):
         self.bits = bits
         self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False, averages_every_step=True)
 
-    def build_controller(self, mixer: Any, prefers_delay: bool = False) -> Controller:
+    def build_controller(self, cycle: Any, prefers_delay: bool = False) -> Controller:
         delays = Delays(prefers_delay if self.delay is None else self.delay)
-        return Controller(GroupLadder(mixer.schedule.sizes, self.max_period, delays), self.tolerance)
-
-    def build_bit_controller(self, mixer: Any, prefers_delay: bool = False) -> Controller:
-        """Return the controller of few-bit averages.
-
-        :meta private:
-        """
-        delays = Delays(prefers_delay if self.delay is None else self.delay)
+        if not self.bits:
+            return Controller(GroupLadder(cycle.sizes, self.max_period, delays), self.tolerance)
         bits = self.bits if isinstance(self.bits, int) else None
-        cycle = mixer.schedule
         return Controller(BitLadder(cycle.sizes, self.max_period, delays, bits), self.tolerance, cycle.nodes)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
@@ -109,43 +101,25 @@ class AdaptiveGroups(DPSGD):
         if feedback is None or feedback.controller is None:
             # Another algorithm has wrapped this one, and chooses the graph itself.
             return super().step(x, local, mixer, state)
-        plan = begin_step(x, local, mixer, feedback)
+        plan = feedback.controller.plan
+        averages = feedback.averages
+        averages.begin_step(x)
+        if plan.arriving:
+            feedback.prepare_delayed_average(local.blocks(), momentum_share(plan.arriving, plan.period, feedback.size))
+            averages.finish(x, plan, mixer)
+            feedback.controller.end_delay()
+            local.when_averaged(feedback.correct_momentum)
+        # The update has to keep its result if a correction of the momentum follows.
+        changes_x = averages.prepare(plan, mixer)
+        feedback.prepare_average(momentum_share(plan.groups, plan.period, feedback.size) if changes_x else 0.0)
         # Around the optimizer's step, the loop shares the second moments, samples and applies the gain.
         local.update()
         if plan.averages:
-            feedback.averages.start(x, plan, mixer)
-        end_step(x, local, mixer, feedback)
-        return state
-
-
-def begin_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedback) -> Plan:
-    """Take what the last step has delayed, prepare this step's average, and return the plan."""
-    controller = feedback.controller
-    assert controller
-    plan = controller.plan
-    averages = feedback.averages
-    averages.begin_step(x)
-    if feedback.second_moments.delayed:
-        feedback.second_moments.take_delayed(list(local.blocks()), mixer, controller.nodes)
-    if plan.arriving:
-        feedback.prepare_delayed_average(local.blocks(), momentum_share(plan.arriving, plan.period, feedback.size))
-        averages.finish(x, plan, mixer)
-        controller.end_delay()
+            averages.start(x, plan, mixer)
+        # With overlap, the average arrives only in the next forward pass.
         local.when_averaged(feedback.correct_momentum)
-    # The update has to keep its result if a correction of the momentum follows.
-    changes_x = averages.prepare(plan, mixer)
-    feedback.prepare_average(momentum_share(plan.groups, plan.period, feedback.size) if changes_x else 0.0)
-    return plan
-
-
-def end_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedback) -> None:
-    """Do what follows the start of a step's average."""
-    assert feedback.controller
-    # Delayed squares come last, so that they do not hold up a blocking average.
-    feedback.second_moments.start_delayed(mixer, feedback.controller.nodes)
-    # With overlap, the average arrives only in the next forward pass.
-    local.when_averaged(feedback.correct_momentum)
-    feedback.averages.end_step(x)
+        averages.end_step(x)
+        return state
 
 
 def momentum_share(groups: Groups, period: int, replicas: int) -> float:
@@ -159,25 +133,3 @@ def momentum_share(groups: Groups, period: int, replicas: int) -> float:
         return 0.0
     share = 1.0 if groups.size >= replicas else 0.85 - 1.1 / groups.size
     return share / period
-
-
-def build_controllers(
-    algorithm: Algorithm, mixer: Mixer, *, spans_nodes: bool, overlap: bool, is_automatic: bool
-) -> tuple[Controller | None, Controller | None]:
-    """Return the controller of an algorithm, and the one that continues a loaded state of the other kind, if any.
-
-    Args:
-        algorithm: what is run.
-        mixer: has the groups.
-        spans_nodes: whether the replicas are on several nodes. On one node an average takes about as long as a copy,
-            which is not worth a different result.
-        overlap: whether averages of whole models can run in the background.
-        is_automatic: whether the user has chosen neither an algorithm nor a compression.
-    """
-    exact = algorithm.build_controller(mixer, overlap and spans_nodes)
-    if not isinstance(algorithm, AdaptiveGroups) or not (algorithm.bits or is_automatic):
-        return exact, None
-    rounding = algorithm.build_bit_controller(mixer, spans_nodes)
-    if algorithm.bits:
-        return rounding, None
-    return (rounding, exact) if spans_nodes else (exact, rounding)

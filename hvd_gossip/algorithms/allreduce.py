@@ -18,7 +18,7 @@ import torch
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
-from hvd_gossip.mixing.dtypes import real_rows, sent_dtype
+from hvd_gossip.mixing.dtypes import INT4, real_rows, sent_dtype
 
 __all__ = ["Allreduce", "Fallback", "MeanGradients"]
 
@@ -51,14 +51,10 @@ class MeanGradients(Allreduce):
     def __init__(self, compression: torch.dtype | None = None) -> None:
         self.compression = compression
 
-
-class Fallback(MeanGradients):
-    """What gossip does with an optimizer for which it has no tested rule. It never takes 4 bits."""
-
-    name = "allreduce_fallback"
-
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        """Take the mean in the simulator, whose mixer is that of gossip."""
+        """Take the mean in the simulator, whose mixer may be that of gossip."""
+        if self.compression is INT4:
+            return super().transform_gradient(x, g, local, mixer, state)
         values = list(map(real_rows, g))
         sent = [real.to(sent_dtype(real.dtype, self.compression)) for real in values]
         mixer.allreduce_mean(sent)
@@ -66,3 +62,9 @@ class Fallback(MeanGradients):
             if mean is not real:
                 real.copy_(mean)
         return state
+
+
+class Fallback(MeanGradients):
+    """What gossip does with an optimizer for which it has no tested rule. It never takes 4 bits."""
+
+    name = "allreduce_fallback"

@@ -109,8 +109,8 @@ class Algorithm(ABC):
         """Return how replicas average in pairs on these graphs, if the method is asynchronous."""
         return Pairing()
 
-    def build_controller(self, mixer: Mixer, prefers_delay: bool = False) -> Controller | None:
-        """Return the controller that decides on the groups of a mixer, if the algorithm has `chooses_groups`.
+    def build_controller(self, cycle: Schedule, prefers_delay: bool = False) -> Controller | None:
+        """Return the controller that decides on the groups of a `GroupCycle`, if the algorithm has `chooses_groups`.
 
         :meta private:
         """

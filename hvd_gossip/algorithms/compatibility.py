@@ -16,7 +16,7 @@ import torch
 from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm, ignores_graph
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.method_choice import shown_name
+from hvd_gossip.algorithms.registry import GOSSIP, shown_name
 from hvd_gossip.algorithms.streaming import Streaming
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import is_auto
@@ -147,6 +147,11 @@ def takes_gradient_first(algorithm: Algorithm) -> bool:
     return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward or can.delays_average
 
 
+def corrects_if_possible(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm has `correct_momentum=auto`."""
+    return is_auto(getattr(getattr(algorithm, "base", algorithm), "correct_momentum", None))
+
+
 def uses_backend(algorithm: Algorithm, options: Options) -> bool:
     """Return whether the library that `allreduce_backend` names averages the gradients."""
     return algorithm.centralized and not isinstance(algorithm, MeanGradients) and options.compression is not INT4
@@ -157,7 +162,7 @@ def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
     return uses_backend(algorithm, options) and allreduce_backend_of(algorithm, options) == "mpi"
 
 
-OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'dpsgd:gain=true'.")
+OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'gossip' without options.")
 ALL_RANKS = "which averages over all ranks"
 BALANCED = "`data.sharding=balanced`"
 OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
@@ -270,7 +275,7 @@ RULES = (
         ),
     ),
     Rule(
-        lambda a, o: o.lacks_momentum and a.capabilities.corrects_momentum,
+        lambda a, o: o.lacks_momentum and a.capabilities.corrects_momentum and not corrects_if_possible(a),
         "{options.optimizer_name} has no momentum that correct_momentum could correct. Remove that option, or use SGD "
         "or RMSprop with momentum, Adam, AdamW, NAdam or RAdam.",
     ),
@@ -385,13 +390,13 @@ def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> 
     """Return the messages of the rules with these effects that apply."""
     rules = (rule for rule in RULES if rule.effect in effects and rule.applies(algorithm, options))
     # Users know `local_sgd` by that name, and not by the name of its class.
-    typed = (algorithm.built_from or "").partition(":")[0]
-    name = typed if typed and not is_auto(typed) else algorithm.name
-    return [rule.message.format(name=shown_name(name), options=options) for rule in rules]
+    typed = shown_name(algorithm.built_from or algorithm.name)
+    name = GOSSIP if typed.startswith(f"{GOSSIP} ") else shown_name(typed.partition(":")[0])
+    return [rule.message.format(name=name, options=options) for rule in rules]
 
 
-def check_options(algorithm: Algorithm, options: Options) -> Algorithm:
-    """Return the algorithm that is run with these options, which is another one only with `fit_to_link`.
+def check_options(algorithm: Algorithm, options: Options) -> None:
+    """Check that an algorithm can run with these options.
 
     Raises:
         ValueError: they cannot be combined.
@@ -401,9 +406,10 @@ def check_options(algorithm: Algorithm, options: Options) -> Algorithm:
         Traceback (most recent call last):
         ValueError: `overlap` cannot be combined with `fit_to_link`. Remove one of them.
     """
+    if options.fit_to_link and isinstance(algorithm, Streaming):
+        algorithm = algorithm.base
     if errors := matching_rules(algorithm, options, Effect.ERROR):
         raise ValueError(errors[0])
-    return Streaming(algorithm) if options.fit_to_link else algorithm
 
 
 def option_warnings(algorithm: Algorithm, options: Options) -> list[str]:

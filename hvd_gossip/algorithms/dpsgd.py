@@ -26,6 +26,7 @@ from hvd_gossip.algorithms.drift import tried_rounds
 from hvd_gossip.algorithms.momentum_correction import share_on
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.base import Buffers, Mixer, mix_last
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag
@@ -52,6 +53,7 @@ class DPSGD(Algorithm):
     Args:
         order: "atc" updates and then mixes. "awc" mixes and then updates, with the gradient computed before mixing.
         correct_momentum: whether to feed each average back into the momentum of SGD, RMSprop or a variant of Adam.
+            "auto" does so where the optimizer and the graph allow it, and is otherwise silent.
 
     Raises:
         ValueError: `order` is neither "atc" nor "awc", or "awc" is combined with `correct_momentum`.
@@ -59,12 +61,14 @@ class DPSGD(Algorithm):
 
     name = "dpsgd"
 
-    correct_momentum = False
+    correct_momentum: bool | str = False
 
-    def __init__(self, order: str = "atc", correct_momentum: bool = False) -> None:
+    def __init__(self, order: str = "atc", correct_momentum: bool | str = False) -> None:
         spec_string.check_choice("order", order, ORDERS)
         self.order = order
-        self.correct_momentum = check_flag("correct_momentum", correct_momentum, algorithm=self.name)
+        if not is_auto(correct_momentum):
+            correct_momentum = check_flag("correct_momentum", correct_momentum, algorithm=self.name)
+        self.correct_momentum = correct_momentum
         if self.correct_momentum and order == "awc":
             raise ValueError(
                 f"algorithm {self.name!r}: correct_momentum cannot be combined with order=awc, where it would make "
@@ -76,13 +80,13 @@ class DPSGD(Algorithm):
             allows_local_steps=True,
             mixes_parameters=True,
             averages_every_step=True,
-            shares_state=self.correct_momentum,
-            corrects_momentum=self.correct_momentum,
+            shares_state=bool(correct_momentum),
+            corrects_momentum=bool(correct_momentum),
         )
 
     def prepare(self, schedule: Schedule) -> Schedule:
         """Return the schedule, with a warning if it allows no momentum correction."""
-        if self.correct_momentum and not share_on(tried_rounds(schedule)):
+        if self.correct_momentum is True and not share_on(tried_rounds(schedule)):
             warn_user(
                 f"correct_momentum has no effect on graph {schedule.name!r}, where it would drive the replicas apart. "
                 "Remove it, or use an undirected graph."

@@ -1,129 +1,194 @@
-"""Which method runs. The optimizer, the simulator and the driver all ask this file.
+"""Which method runs. `choose_method` decides, and the optimizer, the simulator, the driver and DBench read the result.
 
-There are two defaults. A script's optimizer averages gradients, and everything else gossips. Gossip in turn averages
-gradients if it has no tested rule for an optimizer, which may keep weights of its own, project them, or search along
-the gradient of one rank.
+The manual's table "Which method runs" states the rule.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups, with_few_bits
 from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
+from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.registry import GOSSIP, GOSSIP_ON_GRAPH, MEAN, algorithm as build_algorithm
+from hvd_gossip.algorithms.streaming import Streaming
 from hvd_gossip.graphs.registry import AUTO, is_auto
-from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.dtypes import INT4
 
 __all__ = [
-    "GOSSIP",
+    "ON_GRAPH",
     "PRECEDENCE",
-    "Choice",
-    "ConstantFeedback",
-    "build_default",
-    "choose_default",
+    "Method",
+    "Request",
     "choose_method",
-    "gossip_options",
-    "is_unnamed",
     "method_to_continue",
     "needs_exact_means",
-    "shown_name",
 ]
 
-GOSSIP = "gossip"
-PRECEDENCE = (DPSGD.name, AdaptiveGroups.name, Fallback.name, MeanGradients.name)
-"""If ranks would continue with different methods of a default, all of them take the first of these."""
+ON_GRAPH = "dpsgd:gain=true"
+"""D-PSGD with allreduce's step sizes."""
+PRECEDENCE = (ON_GRAPH, FEW_BITS, AdaptiveGroups.name, GOSSIP, Fallback.name, MeanGradients.name)
+"""What a loaded state can ask for. If the states of ranks differ, all of them take the first of these."""
 
 
-class Choice(NamedTuple):
-    """What the arguments of a run ask for.
+class Request(NamedTuple):
+    """What the user has asked for, and where.
 
     Attributes:
-        algorithm: a spec string or an algorithm. With a default, it is the gossip that may take over.
-        default: `GOSSIP` or the name of `MeanGradients` if `choose_default` has the last word, and otherwise None.
+        algorithm: a spec string or an `Algorithm`.
+        has_graph: whether a graph or a group size is given.
+        fit_to_link: whether that option is set.
+        overlap: likewise.
+        compression: "auto", a dtype, or None for exact exchanges.
+        is_script: whether the request comes from `DistributedOptimizer`.
+        is_simulated: whether all replicas run in one process.
+        spans_nodes: whether the replicas are on several nodes.
     """
 
-    algorithm: Any
-    default: str | None = None
+    algorithm: Any = AUTO
+    has_graph: bool = False
+    fit_to_link: bool = False
+    overlap: bool = False
+    compression: Any = AUTO
+    is_script: bool = False
+    is_simulated: bool = False
+    spans_nodes: bool = False
+
+    @property
+    def is_gossip(self) -> bool:
+        """Whether the algorithm is "gossip", with or without options."""
+        return isinstance(self.algorithm, str) and self.algorithm.partition(":")[0].strip() == GOSSIP
+
+    @property
+    def implies_mean(self) -> bool:
+        """Whether an open request averages gradients, unless the optimizer or a loaded state asks for gossip."""
+        return self.is_script and not (self.is_gossip or self.overlap)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the optimizer, a loaded state or `set_graph` can still decide which algorithm runs."""
+        if self.has_graph or self.fit_to_link:
+            return False
+        return self.is_gossip or (is_auto(self.algorithm) and (self.compression is not INT4 or self.overlap))
 
 
-def is_unnamed(algorithm: object) -> bool:
-    """Return whether an `algorithm` argument leaves the choice to this file."""
-    return is_auto(algorithm) or (isinstance(algorithm, str) and algorithm == GOSSIP)
+@dataclass(frozen=True)
+class Method:
+    """What runs. Methods that are equal take the same steps.
 
+    Attributes:
+        name: what the user has typed, or for "auto" what it has become.
+        spec: the spec string that a run folder stores. It leaves nothing to choose.
+        algorithm: the algorithm of that spec string.
+        compression: the format of the exchange: a dtype or None. With "auto", the mean takes 4 bits between nodes.
+        prefers_delay: whether gossip may delay its averages, unless its option `delay` decides.
+        has_feedback: whether the replicas are measured, for the gain or for the size of their groups.
+        shares_clipping: whether each replica steps with its own gradient, but all clip by the factor of their mean.
+    """
 
-def gossip_options(algorithm: object) -> str:
-    """Return the options of a spec string such as "gossip:tolerance=0.03", or "" for any other `algorithm` argument."""
-    if not isinstance(algorithm, str):
-        return ""
-    name, _, options = algorithm.partition(":")
-    return options.strip() if name.strip() == GOSSIP else ""
-
-
-def shown_name(spec: str) -> str:
-    """Return what messages and tables call an algorithm. Stored files keep the spec string that gossip stands for."""
-    return {AdaptiveGroups.name: GOSSIP, FEW_BITS: f"{GOSSIP} in few bits"}.get(spec, spec)
+    name: str
+    spec: str
+    algorithm: Algorithm = field(compare=False)
+    compression: Any
+    prefers_delay: bool
+    has_feedback: bool
+    shares_clipping: bool
 
 
 def choose_method(
-    algorithm: Any = AUTO,
-    graph: object = AUTO,
-    group_size: object = None,
-    fit_to_link: bool = False,
-    overlap: bool = False,
-    compression: object = AUTO,
-    *,
-    is_script: bool = False,
-) -> Choice:
-    """Return what the arguments of `DistributedOptimizer` (with `is_script`), a simulator or the driver ask for.
-
-    Example:
-        >>> choose_method(is_script=True).default, choose_method("gossip", is_script=True).default
-        ('mean_gradients', 'gossip')
-        >>> choose_method(graph="ring").algorithm, choose_method(compression=INT4).algorithm
-        ('dpsgd', 'allreduce')
-        >>> choose_method("gossip:tolerance=0.03")
-        Choice(algorithm='adaptive_groups:tolerance=0.03', default='gossip')
-    """
-    needs_graph = not is_auto(graph) or group_size is not None or fit_to_link
-    if options := gossip_options(algorithm):
-        # D-PSGD would drop these options. Without a default, the table of compatibility refuses the graph instead.
-        return Choice(f"{AdaptiveGroups.name}:{options}", None if needs_graph else GOSSIP)
-    if not is_unnamed(algorithm):
-        return Choice(algorithm)
-    if needs_graph:
-        return Choice(DPSGD.name)
-    implies_gossip = algorithm == GOSSIP or overlap
-    if compression is INT4 and not implies_gossip:
-        return Choice(Allreduce.name)
-    return Choice(AdaptiveGroups.name, MeanGradients.name if is_script and not implies_gossip else GOSSIP)
-
-
-def choose_default(default: str, optimizer: torch.optim.Optimizer, continued: str | None = None) -> str:
-    """Return the name of the method that a default stands for.
+    request: Request, optimizer: torch.optim.Optimizer | None = None, continued: str | None = None
+) -> Method:
+    """Return the method for some arguments, an optimizer and a loaded state.
 
     Args:
-        default: as in `Choice`.
-        optimizer: the local optimizer.
-        continued: the method that a graph, a loaded state or earlier steps have already determined, or None.
+        request: the arguments.
+        optimizer: the local optimizer, or None for one that gossip has a rule for.
+        continued: what earlier steps have run: the spec string of a run folder, or one of `PRECEDENCE`.
+
+    Raises:
+        ValueError: the algorithm's name or one of its options is invalid.
 
     Example:
-        >>> parameters = [torch.nn.Parameter(torch.ones(1))]
-        >>> choose_default(GOSSIP, torch.optim.Adam(parameters)), choose_default(GOSSIP, torch.optim.LBFGS(parameters))
-        ('adaptive_groups', 'allreduce_fallback')
+        >>> choose_method(Request(is_script=True)).spec, choose_method(Request(spans_nodes=True)).spec
+        ('mean', 'adaptive_groups:bits=auto')
+        >>> choose_method(Request(has_graph=True)).spec, choose_method(Request("dpsgd", has_graph=True)).spec
+        ('dpsgd:gain=true', 'dpsgd')
     """
-    if continued:
+    spec = choose_spec(request, optimizer, continued)
+    compression = None if is_auto(request.compression) else request.compression
+    algorithm = Fallback(compression) if spec is None else build_algorithm(spec)
+    if not isinstance(spec, str):
+        spec = algorithm.built_from or algorithm.name
+    takes_mean = type(algorithm) is MeanGradients or (algorithm.centralized and compression is INT4)
+    if takes_mean:
+        compression = gradient_format(request, optimizer)
+        algorithm = MeanGradients(None if is_auto(compression) else compression)
+    if request.fit_to_link:
+        algorithm = Streaming(algorithm)
+    name = request.algorithm if isinstance(request.algorithm, str) else spec
+    if is_auto(name):
+        name = MEAN if takes_mean else GOSSIP if algorithm.chooses_groups or algorithm.centralized else spec
+
+    is_linear = optimizer is not None and optimizer_kinds.is_linear(optimizer)
+    normalizes = optimizer is not None and optimizer_kinds.normalizes(optimizer)
+    uses_gain = bool(algorithm.uses_gain) and not algorithm.centralized
+    can = algorithm.capabilities
+    steps_together = algorithm.chooses_groups or can.averages_every_step or can.streams
+    return Method(
+        name=name,
+        spec=spec,
+        algorithm=algorithm,
+        compression=compression,
+        prefers_delay=request.spans_nodes and bool(request.overlap or getattr(algorithm, "bits", None)),
+        has_feedback=algorithm.chooses_groups or (uses_gain and (normalizes or (is_linear and not steps_together))),
+        shares_clipping=uses_gain and is_linear and steps_together,
+    )
+
+
+def choose_spec(
+    request: Request, optimizer: torch.optim.Optimizer | None, continued: str | None
+) -> str | Algorithm | None:
+    """Return the algorithm of a request, or None if gossip has to average gradients."""
+    typed = request.algorithm
+    if not (is_auto(typed) or request.is_gossip):
+        return typed
+    options = typed.partition(":")[2].strip()
+    gossip = f"{AdaptiveGroups.name}:{options}" if options else AdaptiveGroups.name
+    if continued == DPSGD.name and not request.is_gossip:
         return continued
-    if default != GOSSIP and not hasattr(optimizer, "normalizes_gradients"):
-        return default
-    return AdaptiveGroups.name if has_tested_rule(optimizer) else Fallback.name
+    if request.has_graph or request.fit_to_link or (request.is_open and continued == ON_GRAPH):
+        if options and not request.is_open:
+            # The options would have no effect on a graph, so the table of compatibility refuses it.
+            return gossip
+        return GOSSIP_ON_GRAPH if request.is_gossip and not request.fit_to_link else ON_GRAPH
+    if not request.is_open:
+        return Allreduce.name
+
+    if continued is None and request.implies_mean and not hasattr(optimizer, "normalizes_gradients"):
+        continued = MeanGradients.name
+    if continued == MeanGradients.name:
+        return MEAN
+    if continued is None:
+        continued = GOSSIP if optimizer is None or optimizer_kinds.has_tested_rule(optimizer) else Fallback.name
+    if continued == Fallback.name:
+        return None
+    has_few_bits = request.spans_nodes if continued == GOSSIP else continued in (FEW_BITS, with_few_bits(gossip))
+    return with_few_bits(gossip) if has_few_bits and is_auto(request.compression) else gossip
+
+
+def gradient_format(request: Request, optimizer: torch.optim.Optimizer | None) -> Any:
+    """Return the compression of the mean."""
+    compression = request.compression
+    if is_auto(compression) and request.is_simulated:
+        return INT4
+    has_four_bits = is_auto(compression) or compression is INT4
+    return None if has_four_bits and optimizer is not None and needs_exact_means(optimizer) else compression
 
 
 def needs_exact_means(optimizer: torch.optim.Optimizer) -> bool:
@@ -134,47 +199,19 @@ def needs_exact_means(optimizer: torch.optim.Optimizer) -> bool:
     return any("lbfgs" in kind.__name__.lower() for kind in type(optimizer).__mro__)
 
 
-def method_to_continue(default: str, state: Mapping[str, Any]) -> str | None:
-    """Return the method with which a default continues a saved state, or None if the optimizer decides."""
-    # D-PSGD was the default of the releases that saved no name.
-    method = state.get("method", DPSGD.name)
-    if not state or method == Allreduce.name or (method == MeanGradients.name and default == GOSSIP):
+def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None:
+    """Return the entry of `PRECEDENCE` that a saved state asks for, or None if the optimizer decides."""
+    method = state.get("method", Allreduce.name)
+    if method == Allreduce.name or (method == MeanGradients.name and not request.implies_mean):
         return None
     if method in (Fallback.name, MeanGradients.name):
         # Frameworks save and load a state before the first step, and the script may still set `normalizes_gradients`.
-        return method if upgrade_counters(state).get("step_count") else None
+        return method if state.get("step_count") else None
+    # Of the two kinds of D-PSGD, only gossip's has a state of its own.
+    if method == DPSGD.name and (state.get("algorithm") or not request.is_gossip):
+        return ON_GRAPH
     # The replicas of all other methods differ, so they go on gossiping.
-    return DPSGD.name if method == DPSGD.name else AdaptiveGroups.name
-
-
-def build_default(name: str, compression: torch.dtype | None, gossip: Algorithm) -> Algorithm:
-    """Return the method that `choose_default` has named.
-
-    Args:
-        name: the result of `choose_default`.
-        compression: the format of gradients, if they are averaged.
-        gossip: the algorithm of the `Choice`, which holds the user's options.
-    """
-    for kind in (Fallback, MeanGradients):
-        if name == kind.name:
-            return kind(compression)
-    if name == gossip.name:
-        return gossip
-    method = DPSGD()
-    method.built_from = name
-    return method
-
-
-@dataclass(frozen=True)
-class ConstantFeedback:
-    """What a script reads from `feedback` while gradients are averaged. It is false, because nothing is measured."""
-
-    group_size: int
-    excess_loss: float = 0.0
-    gain: float = 1.0
-    period: int = 1
-    is_delayed: bool = False
-    bits: int | None = None
-
-    def __bool__(self) -> bool:
-        return False
+    controller = (state.get("feedback") or {}).get("controller")
+    if not controller or not controller["round"]:
+        return GOSSIP
+    return FEW_BITS if controller.get("rounds") else AdaptiveGroups.name

@@ -6,10 +6,10 @@ import inspect
 from collections.abc import Callable
 
 from hvd_gossip.algorithms.a2cid2 import A2CiD2
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.adaptive_period import AdaptivePeriod
 from hvd_gossip.algorithms.adpsgd import ADPSGD
-from hvd_gossip.algorithms.allreduce import Allreduce
+from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
 from hvd_gossip.algorithms.average_state import AverageState
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.choco import Choco
@@ -22,17 +22,33 @@ from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.dsgd_ac import DSGDAC
 from hvd_gossip.algorithms.exact_diffusion import ExactDiffusion
 from hvd_gossip.algorithms.gradient_tracking import GradientTracking
-from hvd_gossip.algorithms.method_choice import GOSSIP, choose_method, is_unnamed
 from hvd_gossip.algorithms.outer import DiLoCo, NoLoCo
 from hvd_gossip.algorithms.periodic import PeriodicGlobalAverage, PeriodicGossip
 from hvd_gossip.algorithms.push_diging import PushDIGing
 from hvd_gossip.algorithms.push_sum import PushSum
 from hvd_gossip.algorithms.quasi_global import QuasiGlobal
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 
-__all__ = ["ALGORITHMS", "algorithm"]
+__all__ = ["ALGORITHMS", "GOSSIP", "GOSSIP_ON_GRAPH", "MEAN", "algorithm", "shown_name"]
+
+GOSSIP = "gossip"
+MEAN = "mean"
+GOSSIP_ON_GRAPH = "dpsgd:gain=true,correct_momentum=auto"
+SHOWN_NAMES = {
+    AdaptiveGroups.name: GOSSIP,
+    FEW_BITS: f"{GOSSIP} in few bits",
+    GOSSIP_ON_GRAPH: GOSSIP,
+    Fallback.name: GOSSIP,
+    MeanGradients.name: MEAN,
+}
+
+
+def shown_name(spec: str) -> str:
+    """Return what messages and tables call an algorithm. Stored files keep the spec string that gossip stands for."""
+    return SHOWN_NAMES.get(spec, spec)
 
 
 def periodic_gossip(period: int, base: str = "dpsgd") -> Algorithm:
@@ -96,7 +112,7 @@ def algorithm(name: str | Algorithm) -> Algorithm:
     Args:
         name: a spec string such as `"dpsgd"` or `"dpsgd:order=awc"`, or an `Algorithm`, which is returned unchanged.
             Every algorithm accepts the option `gain` (see `Algorithm.uses_gain`). "auto" and "gossip" select
-            "adaptive_groups", and "gossip" passes its options on.
+            "adaptive_groups", and "gossip" passes its options on. "mean" selects the 4-bit mean.
 
     Raises:
         ValueError: the name, an option or a value is invalid.
@@ -113,13 +129,17 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         )
     if isinstance(name, Algorithm):
         return name
-    spec = choose_method(name).algorithm
-    key, options = spec_string.parse(spec)
-    if is_unnamed(key):
-        raise ValueError(f"algorithm {spec!r}: only {GOSSIP} takes options, as in '{GOSSIP}:tolerance=0.03'.")
-    spec_string.check_choice("algorithm", key, ALGORITHMS)
-    gain = options.pop("gain", None) if "gain" not in inspect.signature(ALGORITHMS[key]).parameters else None
-    built: Algorithm = spec_string.make("algorithm", spec, ALGORITHMS[key], key, options, also=("gain",))
+    key, options = spec_string.parse(name)
+    if key in (AUTO, MEAN) and options:
+        raise ValueError(f"algorithm {name!r}: {key} takes no options. Gossip does, as in '{GOSSIP}:tolerance=0.03'.")
+    spec = name
+    if key in (AUTO, GOSSIP):
+        spec = AdaptiveGroups.name + name.strip().removeprefix(key)
+        key = AdaptiveGroups.name
+    builders = {**ALGORITHMS, GOSSIP: AdaptiveGroups, MEAN: MeanGradients}
+    spec_string.check_choice("algorithm", key, builders)
+    gain = options.pop("gain", None) if "gain" not in inspect.signature(builders[key]).parameters else None
+    built: Algorithm = spec_string.make("algorithm", spec, builders[key], key, options, also=("gain",))
     # A user's algorithm may be a frozen dataclass.
     attributes = vars(built)
     attributes["built_from"] = spec

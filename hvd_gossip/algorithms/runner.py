@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
 from hvd_gossip.algorithms.feedback.loop import Feedback
-from hvd_gossip.algorithms.method_choice import ConstantFeedback
+from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
@@ -23,7 +23,22 @@ from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["Runner", "needs_feedback_loop", "prepare_schedule"]
+__all__ = ["ConstantFeedback", "Runner", "prepare_schedule"]
+
+
+@dataclass(frozen=True)
+class ConstantFeedback:
+    """What a script reads from `feedback` if nothing has to be measured. It is false."""
+
+    group_size: int | None
+    excess_loss: float = 0.0
+    gain: float = 1.0
+    period: int = 1
+    is_delayed: bool = False
+    bits: int | None = None
+
+    def __bool__(self) -> bool:
+        return False
 
 
 class Runner(ABC):
@@ -42,7 +57,7 @@ class Runner(ABC):
         epoch: the epoch that the user has set, for graphs that change with it.
         observers: functions that are called in each step, between the local update and the average that follows.
         feedback: has the current `group_size`, `period`, `gain` and `excess_loss`. It is None with a single replica,
-            and unless the algorithm is `adaptive_groups` or has `gain=true`. If gradients are averaged, it has
+            and for algorithms without the gain. If gradients are averaged, or the optimizer needs no gain, it has
             constant values and is false.
     """
 
@@ -85,16 +100,6 @@ class Runner(ABC):
         return self.mixer
 
     @property
-    def takes_own_mean(self) -> bool:
-        """Whether gradients are averaged without the library of `algorithm="allreduce"`."""
-        return isinstance(self.requested_algorithm, MeanGradients)
-
-    @property
-    def is_fallback(self) -> bool:
-        """Whether gossip averages gradients, because it has no tested rule for the optimizer."""
-        return isinstance(self.requested_algorithm, Fallback)
-
-    @property
     def may_delay(self) -> bool:
         """Whether a step may leave its average to the next one."""
         return self.algorithm.capabilities.delays_average or bool(self.feedback and self.feedback.may_delay)
@@ -109,7 +114,7 @@ class Runner(ABC):
         """Create or restore the algorithm's state if there is none, and select the graph of this step."""
         if not self._state.is_created:
             self._state.create(self.algorithm, self.buffers)
-        if not (self.algorithm.chooses_groups or self.takes_own_mean):
+        if not (self.algorithm.chooses_groups or isinstance(self.algorithm, MeanGradients)):
             self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
     def transform_gradient(self, g: Buffers) -> None:
@@ -131,14 +136,19 @@ class Runner(ABC):
             local = replace(local, correction=self._correction)
         mixer = mixer or self.algorithm_mixer
         if self.feedback:
-            self.feedback.mixer = mixer
+            self.feedback.begin_step(local.blocks, self._mixer_of_squares(mixer))
         state = self.algorithm.step(self.buffers, local, mixer, self._state.value)
         if state is None and self._state.value is not None:
             raise ValueError(f"The `step` of algorithm {self.algorithm.name!r} returned None. Return its new state.")
         self._state.value = state
         self.step_count += 1
         if self.feedback:
+            self.feedback.start_squares()
             self.feedback.end_step()
+
+    def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
+        """Return the mixer for shared second moments, given that of the algorithm."""
+        return mixer
 
     def _observed(self, update: Callable[[], None]) -> Callable[[], None]:
         def observed_update() -> None:
@@ -148,20 +158,27 @@ class Runner(ABC):
 
         return observed_update
 
-    def _switch_algorithm(self, algorithm: Algorithm, feedback: Feedback | None) -> None:
-        """Continue with another of the default's methods. None of them has a state that needs to be converted."""
+    def _use_method(self, method: Method, feedback: Feedback | None) -> None:
+        """Run a method from the next step on. `feedback` is its loop, if it has one, and may have served another."""
+        algorithm = method.algorithm if self.mixer.size > 1 else Solo()
+        if self._state.is_created and algorithm.capabilities != self.algorithm.capabilities:
+            self.reset_state()
         if self.feedback:
             self._past_traffic = self._past_traffic.plus(self.feedback.traffic)
             self.feedback.traffic = Traffic()
-        self.requested_algorithm = algorithm
-        self.algorithm = algorithm if self.mixer.size > 1 else Solo()
+        if feedback:
+            feedback.follow(algorithm, algorithm.build_controller(self._schedule(), method.prefers_delay))
+        self.requested_algorithm = method.algorithm
+        self.algorithm = algorithm
         self.feedback = feedback
         self._show_constant_feedback()
 
     def _show_constant_feedback(self) -> None:
-        """Let scripts that monitor gossip read `feedback` while gradients are averaged too."""
+        """Let scripts that monitor gossip or the gain read `feedback` if nothing is measured too."""
         if isinstance(self.algorithm, MeanGradients):
             self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size))
+        elif self.algorithm.uses_gain and not self.feedback:
+            self.feedback = cast("Feedback", ConstantFeedback(None))
 
     def replace_mixer(self, mixer: Mixer) -> None:
         """Average with another mixer from now on, and reset the algorithm's state."""
@@ -186,11 +203,6 @@ class Runner(ABC):
         self.step_count = int(state.get("step_count", 0))
         self.epoch = int(state.get("epoch", 0))
         self.reset_state(state.get("algorithm"))
-
-
-def needs_feedback_loop(algorithm: Algorithm) -> bool:
-    """Return whether the replicas of an algorithm have to be measured, for the gain or for the size of their groups."""
-    return bool(algorithm.uses_gain) or algorithm.chooses_groups
 
 
 def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: int) -> Schedule:

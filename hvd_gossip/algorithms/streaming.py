@@ -37,6 +37,7 @@ class Streaming(Algorithm):
     capabilities = Capabilities(allows_compression=False, supports_groups=False, streams=True)
 
     def __init__(self, base: Algorithm) -> None:
+        self.base = base
         self.uses_gain = base.uses_gain
         self.built_from = base.built_from
 

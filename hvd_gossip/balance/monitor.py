@@ -46,7 +46,7 @@ UNEQUAL_SHARES = 1.5
 CLIPPING_EVIDENCE = 4
 """That takes this many comparisons in a row, since prefetched batches may still have equal sizes."""
 CLIPPING = (
-    "With gossip, each rank clips its own gradient, which cancels the weight of its batch. Clip to "
+    "Each rank clips its own gradient, which cancels the weight of its batch. Clip to "
     "max_norm * loader.weight_of(len(labels)) ** 0.5 instead."
 )
 
@@ -136,7 +136,7 @@ class Training:
 training = Training()
 
 
-def note_max_norm(parameters: object, max_norm: object) -> None:
+def note_max_norm(parameters: object, max_norm: object, norm: object) -> None:
     if isinstance(max_norm, int | float) and math.isfinite(max_norm):
         training.max_norm = max_norm
 
@@ -202,13 +202,15 @@ class StepMonitor:
         self._evidence = np.zeros(4)
         self._cause: Remedy | None = None
 
-    def end_step(self, tensor: Tensor | None, has_data: bool = True, waits_for_all: bool = True) -> None:
+    def end_step(
+        self, tensor: Tensor | None, has_data: bool = True, waits_for_all: bool = True, shares_clipping: bool = False
+    ) -> None:
         """Count a step on the device of a tensor. A comparison is void if a rank has had no data, as after `join`."""
         if timer.events is None and tensor is not None and accelerator.has_streams(tensor):
             timer.events = accelerator.Stopwatch(tensor.device)
         training.obstacle = self._obstacle or training.obstacle
         self._waits_for_all = waits_for_all
-        if not waits_for_all and training.loader_remedy:
+        if not (waits_for_all or shares_clipping) and training.loader_remedy:
             call_before_clipping(note_max_norm)
         reading = timer.read()
         training.last_step = reading

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-from hvd_gossip.algorithms.method_choice import GOSSIP, is_unnamed
+from hvd_gossip.algorithms.registry import GOSSIP
 from hvd_gossip.bench.methods import (
     Method,
     data_parallel,
@@ -91,18 +91,18 @@ def default_kind(world: World, compression: str = "auto", balanced: bool = False
 
 def gossip_kind(
     world: World,
-    algorithm: str = GOSSIP,
+    algorithm: str = "auto",
     graph: str = "auto",
     compression: str = "auto",
     overlap: bool = False,
     fit_to_link: bool = False,
     balanced: bool = False,
 ) -> Method:
-    """Return `hvd.DistributedOptimizer` with these arguments. As in `hvd-gossip train`, "auto" is gossip."""
+    """Return `hvd.DistributedOptimizer` with these arguments. "auto" means what it does in `hvd-gossip train`."""
     spec_string.check_choice("compression", compression, ["auto", *COMPRESSION_DTYPES])
     method: Method = partial(
         gossip,
-        algorithm=GOSSIP if is_unnamed(algorithm) else algorithm,
+        algorithm=GOSSIP if algorithm == graph == "auto" and not fit_to_link else algorithm,
         graph=graph,
         compression=COMPRESSION_DTYPES.get(compression, compression),
         overlap=check_flag("overlap", overlap),

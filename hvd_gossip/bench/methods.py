@@ -163,8 +163,8 @@ def default(model: nn.Module, local: MakeOptimizer, **options: Any) -> Training:
 def gossip(
     model: nn.Module, local: MakeOptimizer, overlap: bool = False, balanced: bool = False, **options: Any
 ) -> Training:
-    """Train by this package; without an algorithm, by gossip."""
-    options.setdefault("algorithm", "gossip")
+    """Train by this package; without an algorithm or a graph, by gossip."""
+    options.setdefault("algorithm", "auto" if "graph" in options or "fit_to_link" in options else "gossip")
     with warnings.catch_warnings():
         # The named methods are measured as their papers define them.
         warnings.filterwarnings("ignore", "steps of .* shorter")

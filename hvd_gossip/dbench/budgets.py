@@ -45,7 +45,7 @@ def resolved(config: TrainConfig, n: int, task: Task | None = None) -> tuple[Tra
         ValueError: data is missing.
     """
     task = task or setup.select_samples(load_task(config), config)
-    return configuration.resolve(setup.keep_algorithm(config, n), task, n), task
+    return configuration.resolve(setup.choose_algorithm(config, n), task, n), task
 
 
 def ada_graph(config: TrainConfig, n: int, rule: adaptive_graph.AdaRule) -> str:

@@ -20,10 +20,10 @@ from typing import Any, Literal, NamedTuple
 from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
-from hvd_gossip.algorithms.method_choice import choose_method, gossip_options
+from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.dbench import budgets
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.experiments import default_algorithm, experiment_layout
-from hvd_gossip.mixing.dtypes import compression_dtype
 from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
@@ -262,7 +262,7 @@ def run_spec(
             + (f" and set {instead} at the top level of the file" if instead else "")
             + (" or in the implementation" if instead in GRID else "")
         )
-    if uses_default(options) and (algorithm := default_algorithm(parent)):
+    if algorithm := stored_algorithm(options, parent, name):
         options["algorithm"] = algorithm
     if experiment.extension is not None:
         options["extension"] = experiment.extension
@@ -276,12 +276,26 @@ def run_spec(
     return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options)
 
 
-def uses_default(options: Mapping[str, Any]) -> bool:
-    """Return whether the options of a run say nothing about how replicas average."""
-    named = {name: options[name] for name in ("algorithm", "graph", "group_size", "fit_to_link") if name in options}
-    if gossip_options(named.get("algorithm")):
-        return False
-    return choose_method(**named, compression=compression_dtype(options.get("compression"))).default is not None
+def stored_algorithm(options: Mapping[str, Any], parent: Path, name: str) -> str | None:
+    """Return the algorithm that an implementation has begun with, if a new run of these options would get another."""
+    if options.get("algorithm", AUTO) != AUTO:
+        return None
+    has_graph = options.get("graph", AUTO) != AUTO or "group_size" in options
+    request = Request(AUTO, has_graph, bool(options.get("fit_to_link")))
+    stored = next(filter(None, map(algorithm_of, runs_of(parent, name))), None)
+    if stored is None and request.is_open and options.get("compression") != "int4":
+        stored = default_algorithm(parent)
+    method = choose_method(request, continued=stored)
+    return None if method.algorithm.chooses_groups or method == choose_method(request) else method.spec
+
+
+@lru_cache(maxsize=4096)
+def algorithm_of(folder: Path) -> str | None:
+    """Read a run's algorithm once, since each of the others asks. A damaged run is reported when it is read."""
+    try:
+        return run_folder.read_config(folder / run_folder.CONFIG).get("algorithm")
+    except ValueError:
+        return None
 
 
 @lru_cache(maxsize=4096)

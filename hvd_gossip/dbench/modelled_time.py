@@ -12,6 +12,7 @@ import numpy as np
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import TRAFFIC_OPTIONS, step_costs
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
@@ -166,7 +167,10 @@ def timed_options(run: Run) -> TrainConfig:
     options = {name: run.config[name] for name in (*TRAFFIC_OPTIONS, "epochs")}
     options["optimizer"] = OptimizerConfig(**known_options(OptimizerConfig, run.config["optimizer"]))
     options["clock"] = clock_of(run)
-    config = configuration.with_algorithm(TrainConfig(**options))
+    config = TrainConfig(**options)
+    config = configuration.with_method(
+        config, choose_method(configuration.request_of(config)._replace(is_simulated=True))
+    )
     # A baseline may have been given the graph of its experiment, which need not be registered.
     return config if uses_graph(algorithm(config.algorithm)) else dataclasses.replace(config, graph=AUTO)
 

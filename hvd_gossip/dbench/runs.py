@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.method_choice import shown_name
+from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import config as configuration, norms
@@ -121,7 +121,8 @@ class Run:
     @property
     def has_four_bits(self) -> bool:
         """Whether the algorithm is an allreduce of gradients in 4 bits."""
-        return self.config.get("compression") == "int4"
+        compression = self.config.get("compression")
+        return compression == "int4" or (compression == "auto" and self.config.get("algorithm") == "mean")
 
     @property
     def adapts_groups(self) -> bool:

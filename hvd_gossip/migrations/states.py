@@ -24,7 +24,9 @@ OUTER_FIELDS = {"outer", "momentum", "pending_average"}
 
 def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of a runner with today's keys."""
-    return {COUNTERS.get(key, key): value for key, value in state.items()}
+    renamed = {COUNTERS.get(key, key): value for key, value in state.items()}
+    # D-PSGD was the default of the releases that saved no method.
+    return {"method": "dpsgd", **renamed} if state else {}
 
 
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:

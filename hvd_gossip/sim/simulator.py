@@ -9,24 +9,27 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import build_controllers
+from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.allreduce import Fallback
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer, uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
+from hvd_gossip.algorithms.feedback import clipping
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
+from hvd_gossip.algorithms.feedback.second_moments import real
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.method_choice import GOSSIP, build_default, choose_default, choose_method, method_to_continue
-from hvd_gossip.algorithms.notices import describe_fallback, warn_of_drift, warn_of_short_steps, warn_of_unused_options
+from hvd_gossip.algorithms.method_choice import Request, choose_method, method_to_continue
+from hvd_gossip.algorithms.notices import check_drift, describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop, prepare_schedule
+from hvd_gossip.algorithms.runner import Runner, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
+from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer
-from hvd_gossip.mixing.dtypes import INT4, compression_dtype
+from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, compression_dtype
 from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
@@ -54,9 +57,9 @@ class Simulator(Runner):
         loss: a function `loss(model, *batch)` that returns a scalar (default: cross entropy on inputs and labels).
         graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.
-        algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. "auto" is "gossip", which selects
-            "adaptive_groups", or "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded. As on
-            ranks, it averages gradients if it has no tested rule for the optimizer.
+        algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. With "auto", a graph or a group size
+            selects D-PSGD with allreduce's step sizes, and otherwise the replicas gossip. "mean" takes 4 bits between
+            all replicas. See "Which method runs" in the manual.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
             "auto" is None, unless gossip uses few bits, as after `span_nodes`. "int4" averages the gradients in 4 bits,
             as ranks on different nodes do by default.
@@ -68,10 +71,10 @@ class Simulator(Runner):
             numbers, but works with any `chunk`.
         uneven: whether a replica may have no batch in some steps.
         seed: the seed of the replicas' random number generators.
-        clip_norm: the largest L2 norm of a gradient, or None. An algorithm that averages gradients clips their mean,
-            and all others clip the gradient of each replica.
+        clip_norm: the largest L2 norm of a gradient, or None. It acts as `clip_grad_norm_` does on ranks.
 
     Attributes:
+        method: the description of what runs.
         stack: the replicas.
         optimizer: the optimizer to pass to learning rate schedulers.
 
@@ -108,13 +111,13 @@ class Simulator(Runner):
         self._clip_norm = clip_norm
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         check_chunk(chunk, model)
-        chooses_compression = is_auto(compression)
-        compression = None if chooses_compression else compression_dtype(compression)
-        choice = choose_method(algorithm, graph, group_size, compression=compression)
-        self._is_default = choice.default is not None
-        self._is_automatic = self._is_default and chooses_compression
-        method = build_algorithm(choice.algorithm)
-        self._chosen = method
+        compression = compression if is_auto(compression) else compression_dtype(compression)
+        has_graph = is_named(graph) or group_size is not None
+        self._request = Request(algorithm, has_graph, compression=compression, is_simulated=True)
+        self._continued: str | None = None
+        self.method = choose_method(self._request)
+        method = self.method.algorithm
+        compression = self.method.compression
         options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
         self.stack = Stack(model, n)
@@ -139,35 +142,35 @@ class Simulator(Runner):
         check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)
         if not method.centralized:
-            warn_of_drift(method, self._schedule(), options.momentum)
-        self._spans_nodes = False
-        self._overlap = False
-        self.feedback = self._build_feedback(method)
-        self._continued: str | None = None
+            check_drift(method, self._schedule(), options.momentum)
         self._has_stepped = False
-        self._follow_default()
+        self._open_method()
 
     def prefer_delay(self) -> None:
         """Before the first step, let gossip delay exact averages, as with `overlap` between nodes."""
-        self._is_automatic = False
+        self._request = self._request._replace(compression=self.method.compression)
         self.span_nodes(overlap=True)
 
     def span_nodes(self, overlap: bool = False) -> None:
         """Before the first step, let gossip use few bits and delays, as it does between nodes."""
-        self._spans_nodes = True
-        self._overlap = overlap
-        if self.feedback:
-            self.feedback = self._build_feedback(self.requested_algorithm)
+        self._request = self._request._replace(spans_nodes=True, overlap=overlap)
+        self._follow_method()
 
-    def _build_feedback(self, method: Algorithm) -> Feedback | None:
-        if self.n == 1 or not needs_feedback_loop(method):
-            return None
-        controller, alternative = build_controllers(
-            method, self.mixer, spans_nodes=self._spans_nodes, overlap=self._overlap, is_automatic=self._is_automatic
-        )
-        feedback = Feedback(self.n, SimulatedMeans(self.n), method, controller, alternative)
-        feedback.averages.slots = self.stack.layout.slots
-        return feedback
+    def _follow_method(self) -> None:
+        """Switch to another method if the optimizer, the nodes or a loaded state ask for it."""
+        if choose_method(self._request, self.optimizer, self._continued) != self.method:
+            self._open_method()
+
+    def _open_method(self) -> None:
+        self.method = choose_method(self._request, self.optimizer, self._continued)
+        algorithm = self.method.algorithm
+        if not algorithm.centralized and algorithm.chooses_groups != isinstance(self._schedule(), GroupCycle):
+            self._own_mixer.schedule = prepare_schedule(algorithm, AUTO, self.n)
+        feedback = None
+        if self.n > 1 and self.method.has_feedback:
+            feedback = Feedback(self.n, SimulatedMeans(self.n), algorithm.asynchronous)
+            feedback.averages.slots = self.stack.layout.slots
+        self._use_method(self.method, feedback)
 
     @property
     def epoch(self) -> int:
@@ -248,26 +251,38 @@ class Simulator(Runner):
         return losses
 
     def clip_gradients(self, rows: slice = slice(None)) -> None:
-        """Apply `clip_norm` to the gradients of some replicas, as `clip_grad_norm_` does. `step` calls this."""
+        """Apply `clip_norm` to the gradients of some replicas, as ranks do. `step` calls this."""
         if self._clip_norm is None:
             return
         # A float32 sum over a whole model would be less accurate than that of a rank.
         tensors = (view[rows].unsqueeze(-1) for view in self.gradients.views)
         by_tensor = [torch.linalg.vector_norm(tensor, dim=tuple(range(1, tensor.dim()))) for tensor in tensors]
         norms = torch.linalg.vector_norm(torch.stack(by_tensor), dim=0)
-        factors = (self._clip_norm / (norms + 1e-6)).clamp(max=1)
+        factors = clipping.clip_factor(norms, self._clip_norm)
+        if self.method.shares_clipping and self.n > 1:
+            factors = self._common_factors(norms, self._clip_norm).where(norms.isfinite(), factors)
         for values in self.gradients.values:
             values[rows].mul_(factors[:, None])
         if self.feedback:
-            self.feedback.note_clipping(self.optimizer, norms, self._clip_norm)
+            self.feedback.note_clipping(self.optimizer, factors)
+
+    def _common_factors(self, norms: Tensor, limit: float) -> Tensor:
+        """Return for each replica the factor that clips the mean gradient."""
+        dtype = accumulation_dtype(norms.dtype)
+        # A sketch copies the gradients that it is given.
+        count = max(1, clipping.CHUNK // sum(values.shape[1] for values in self.gradients.values))
+        blocks = zip(*(view.split(count) for view in self.gradients.views), strict=True)
+        sketches = [clipping.sketch([real(view).reshape(len(view), -1) for view in views], dtype) for views in blocks]
+        reports = clipping.report(torch.cat(sketches), norms.to(dtype), limit)
+        self.mixer.allreduce_mean([reports])
+        return clipping.common_factors(reports)
 
     def _begin_training(self) -> None:
         """Settle the method, since the script may have set `normalizes_gradients` in the meantime."""
-        self._follow_default()
+        self._follow_method()
         self._has_stepped = True
-        self._continued = self.requested_algorithm.name
-        if self.is_fallback and self.n > 1:
-            logger.info(describe_fallback(self.optimizer))
+        if isinstance(self.algorithm, Fallback):
+            logger.info(describe_method(self.method, self.optimizer))
             # Averaging gradients would never remove differences that the script has written into the replicas.
             for buffer in self.buffers:
                 buffer[1:] = buffer[0]
@@ -327,27 +342,16 @@ class Simulator(Runner):
         """
         self.stack.load_state_dict(state)
         self.optimizers.load_state_dict(state["optimizers"])
+        self._continued = method_to_continue(self._request, upgrade_counters(state))
+        self._follow_method()
         super().load_state_dict(state)
         self.gradients.streams.states = dict(state["random"])
         # The two ways round differently, and the obstacle may not show again.
         self.gradients.obstacle = state.get("obstacle") or self.gradients.obstacle
-        self._continued = method_to_continue(GOSSIP, state)
-        self._follow_default()
         if self.feedback:
             self.feedback.load_state_dict(state.get("feedback") or initial_state(self.feedback.size))
         if self._four_bits:
             self._four_bits.load_state_dict(state.get("mean_gradients", {}))
-
-    def _follow_default(self) -> None:
-        """If the user has named no method, use the one that the optimizer or a loaded state needs."""
-        name = choose_default(GOSSIP, self.optimizer, self._continued)
-        if self._is_default and name != self.requested_algorithm.name:
-            assert isinstance(self.mixer, MatrixMixer)
-            method = build_default(name, self.mixer.compression, self._chosen)
-            self.mixer.schedule = prepare_schedule(method, AUTO, self.n)
-            self._switch_algorithm(method, self._build_feedback(method))
-            warn_of_short_steps(method, self.optimizer, self.n)
-            warn_of_unused_options(self._chosen, method)
 
 
 def build_mixer(

@@ -21,8 +21,13 @@ __all__ = ["runner_of", "synchronize_before_clipping"]
 
 def synchronize_before_clipping(runner: OptimizerRunner) -> None:
     """Wrap the methods of accelerate that clip, if the script has imported it and this optimizer needs it."""
-    if runner.shares_gradients and (kind := getattr(sys.modules.get("accelerate"), "Accelerator", None)):
+    if needs_last_pass(runner) and (kind := getattr(sys.modules.get("accelerate"), "Accelerator", None)):
         wrap_methods(kind)
+
+
+def needs_last_pass(runner: OptimizerRunner) -> bool:
+    """Return whether clipping acts on the mean gradient, and so has to know that no backward pass follows."""
+    return runner.shares_gradients or runner.method.shares_clipping
 
 
 @functools.cache
@@ -42,7 +47,7 @@ def synchronizing(clip: Callable[..., Any]) -> Callable[..., Any]:
         clipped = {id(p) for p in parameters if p.requires_grad}
         for prepared in self._optimizers if self.sync_gradients else ():
             runner = runner_of(prepared)
-            if not runner or not runner.shares_gradients:
+            if not runner or not needs_last_pass(runner):
                 continue
             if any(id(p) in clipped for group in prepared.param_groups for p in group["params"]):
                 runner.synchronize_once()

@@ -23,8 +23,7 @@ from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.utils.torch_internals import (
     call_before_clipping,
     disable_dynamo,
-    is_compiling_full_graph,
-    mark_as_constant,
+    may_break_graph,
     patching,
     wrap_gradient_function,
 )
@@ -64,16 +63,6 @@ def waiting_runners() -> Iterator[OptimizerRunner]:
 def wholes_of(runner: OptimizerRunner) -> list[Tensor]:
     """Return the trained parameters as the script knows them."""
     return list(map(whole_of, runner.parameters.tensors))
-
-
-@mark_as_constant
-def is_in_full_graph() -> bool:
-    return is_compiling_full_graph()
-
-
-def can_wait() -> bool:
-    """Return whether the caller may wait for other ranks, which breaks a graph of `torch.compile`."""
-    return not (torch.compiler.is_compiling() and is_in_full_graph())
 
 
 def average(runner: OptimizerRunner, call: Call) -> None:
@@ -120,7 +109,7 @@ def average_parameters(parameters: list[Tensor], name: str, limit: object) -> No
         average_if_complete(runner, Call(name, Intent.READ if only_reads(limit) else Intent.CLIP))
 
 
-def note_clipping(parameters: Sequence[Tensor], limit: object) -> None:
+def note_clipping(parameters: Sequence[Tensor], limit: object, norm: Tensor) -> None:
     """Note a call of `clip_grads_with_norm_`, which has to act on the gradients whose norm the script has taken."""
     for runner in runners_of(parameters):
         passes = runner.backward_passes
@@ -153,7 +142,7 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
 
     def clip_mean(parameters: Any, *arguments: Any, **options: Any) -> Any:
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if can_wait():
+        if may_break_graph():
             average_parameters(listed, name, arguments[0] if arguments else options.get("max_norm"))
         # PyTorch warns of an empty generator.
         return clip(listed or parameters, *arguments, **options)
@@ -164,7 +153,7 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
 def measuring_mean(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def measure_mean(tensors: Any, *arguments: Any, **options: Any) -> Tensor:
         listed = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        if can_wait():
+        if may_break_graph():
             listed = average_gradients(listed)
         return measure(listed, *arguments, **options)
 

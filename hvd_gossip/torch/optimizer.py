@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
+from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.compatibility import (
     Options,
@@ -21,7 +21,7 @@ from hvd_gossip.algorithms.compatibility import (
 )
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
 from hvd_gossip.algorithms.kept_weights import has_custom_step
-from hvd_gossip.algorithms.method_choice import choose_default, choose_method
+from hvd_gossip.algorithms.method_choice import Method, Request, choose_method
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, world_of
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
@@ -29,11 +29,11 @@ from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
-from hvd_gossip.mixing.dtypes import INT4, compression_dtype
 from hvd_gossip.mixing.wide_parameters import is_narrow
 from hvd_gossip.torch.clipping import average_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import sent_as
+from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.mixing.overlap import overlap_exchanges
 from hvd_gossip.torch.engine.registry import make_way_for, register_runner
@@ -102,11 +102,10 @@ def DistributedOptimizer(
             is used instead of Horovod's.
         graph: a name with options, such as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. If the algorithm
             needs a graph, "auto" is "exponential" on one node; on several nodes, it sends one model per node and step.
-        algorithm: "auto" averages gradients, unless another argument needs replicas that differ. "gossip" takes the
-            options of `AdaptiveGroups`, as in "gossip:tolerance=0.03". Without options, both give way to "dpsgd" if
-            `graph`, `group_size` or `fit_to_link` is given. You can also pass "allreduce", any other name in
-            `hvd_gossip.algorithms`, or an `Algorithm`. The option `gain=true`, as in "adpsgd:gain=true", makes the
-            steps of optimizers such as Adam as long as they are with allreduce.
+        algorithm: "auto" is "mean", unless another argument needs replicas that differ. With `graph`, `group_size` or
+            `fit_to_link`, it is D-PSGD with allreduce's step sizes, to which "gossip" adds its momentum correction.
+            Otherwise "gossip" takes the options of `AdaptiveGroups`, as in "gossip:tolerance=0.03". "allreduce", the
+            other names in `hvd_gossip.algorithms`, and an `Algorithm` run as they are defined.
         allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".
         overlap: pass the model to average during its forward and backward passes. Few-bit averages do not need this. On
             several nodes, other averages of "gossip" may then arrive one step late.
@@ -147,12 +146,8 @@ def DistributedOptimizer(
     parts = list(parts) if isinstance(parts, Iterator) else parts
     graph = AUTO if graph is None else graph
     overlaps = overlap is not None
-    algorithm, default = choose_method(
-        algorithm, graph, group_size, fit_to_link, overlaps, compression_dtype(compression), is_script=True
-    )
-    first_method = default and choose_default(default, optimizer)
 
-    def check() -> tuple[Algorithm, Options, dict[int, str]]:
+    def check() -> tuple[Request, Options, dict[int, str]]:
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
         check_transport("transport", transport)
         check_hints(backward_passes_per_step, gradient_predivide_factor)
@@ -179,31 +174,40 @@ def DistributedOptimizer(
             estimates_step_size=replicas > 1 and not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ())),
             lacks_momentum=not has_momentum(optimizer),
         )
-        method = build_algorithm(algorithm)
+        request = Request(
+            algorithm,
+            has_graph=options.graph or group_size is not None,
+            fit_to_link=fit_to_link,
+            overlap=overlaps,
+            compression=AUTO if is_auto(compression) else options.compression,
+            is_script=True,
+            spans_nodes=(sharding.peers if sharding else ranks).spans_nodes,
+        )
+        method = choose_method(request, optimizer)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
-        checked = check_options(*first_steps(method, options, first_method))
-        return method if default else checked, options, names
+        check_options(*first_steps(request, method, options))
+        return request, options, names
 
-    method, options, names = ranks.run_collectively(check)
+    request, options, names = ranks.run_collectively(check)
+    method = choose_method(request, optimizer)
     if ranks.rank == 0:
-        for message in option_warnings(*first_steps(method, options, first_method)):
+        for message in option_warnings(*first_steps(request, method, options)):
             warn_user(message)
-        warn_of_short_steps(method, optimizer, replicas)
-    if options.compression is INT4:
-        method = MeanGradients(INT4)
-    allreduce_backend = allreduce_backend_of(method, options)
-    dtype = options.compression or implied_compression(optimizer, method)
-    chooses_compression = default is not None and is_auto(compression)
+        warn_of_short_steps(method.algorithm, optimizer, replicas)
+    allreduce_backend = allreduce_backend_of(method.algorithm, options)
+    # The mean and the fallback depend on `normalizes_gradients`, which the ranks compare in the first step.
+    named = choose_method(request._replace(is_script=False, spans_nodes=False)).algorithm
+    dtype = options.compression or implied_compression(optimizer, named)
     ranks.check_all_same(
         {
-            "algorithm": algorithm if isinstance(algorithm, str) else method.name,
-            "whether the algorithm was named": default,
-            "the algorithm's gain": bool(method.uses_gain),
-            "the algorithm's momentum correction": method.capabilities.corrects_momentum,
+            "algorithm": algorithm if isinstance(algorithm, str) else named.name,
+            "whether a graph was named": request.has_graph,
+            "the algorithm's gain": bool(named.uses_gain),
+            "the algorithm's momentum correction": named.capabilities.corrects_momentum,
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
-            "whether compression is 'auto'": chooses_compression,
+            "whether compression is 'auto'": is_auto(compression) and (request.is_open or type(named) is MeanGradients),
             "op": op,
             "group_size": group_size,
             "overlap": overlap is not None,
@@ -218,15 +222,14 @@ def DistributedOptimizer(
         ranks = sharding.peers
     mixers = MixerBuilder(
         ranks,
-        method,
+        method.algorithm,
         graph,
         allreduce_backend,
         dtype,
         group_size,
         overlaps,
         transport,
-        default,
-        chooses_compression,
+        request.is_open,
         options.momentum,
     )
     make_way_for(optimizer, ranks)
@@ -235,6 +238,7 @@ def DistributedOptimizer(
     def create_runner() -> OptimizerRunner:
         arguments = (
             optimizer,
+            Choice(request),
             mixers,
             resources,
             names,
@@ -244,7 +248,7 @@ def DistributedOptimizer(
         if sharding:
             return ShardedRunner(sharding, *arguments)
         # Asynchronous ranks need no recovery, since none of them waits for another.
-        if ranks.recovery and not method.asynchronous:
+        if ranks.recovery and not named.asynchronous:
             return SurvivingRunner(*arguments)
         return OptimizerRunner(*arguments)
 
@@ -253,7 +257,7 @@ def DistributedOptimizer(
     if overlap is not None:
         overlap_exchanges(overlap, runner, parts)
     register_runner(optimizer, runner, ranks)
-    if ranks.size > 1 and (default or options.compression is INT4):
+    if ranks.size > 1 and (request.is_open or isinstance(method.algorithm, MeanGradients)):
         average_before_clipping(runner)
     distributed = make_distributed(optimizer, runner)
     distributed.op = op
@@ -266,13 +270,12 @@ def DistributedOptimizer(
     return distributed
 
 
-def first_steps(method: Algorithm, options: Options, first_method: str | None) -> tuple[Algorithm, Options]:
+def first_steps(request: Request, method: Method, options: Options) -> tuple[Algorithm, Options]:
     """Return what has to be checked now. The limits of gossip are checked again if a default turns to it later."""
-    if first_method == MeanGradients.name:
-        return MeanGradients(), options
-    if first_method == Fallback.name:
-        return method, options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
-    return method, options
+    if not isinstance(method.algorithm, Fallback):
+        return method.algorithm, options
+    gossip = choose_method(request._replace(is_script=False)).algorithm
+    return gossip, options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
 
 
 def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> torch.dtype | None:

@@ -24,7 +24,7 @@ except ImportError as error:
 import hvd_gossip.torch as hvd
 from hvd_gossip.balance.loader import LOADER_OPTIONS, BalancedLoader
 from hvd_gossip.comm.runtime.collective_checks import collective_error
-from hvd_gossip.torch.accelerate import runner_of
+from hvd_gossip.torch.accelerate import needs_last_pass, runner_of
 from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run
 from hvd_gossip.utils.timer import Blocked
 
@@ -222,7 +222,7 @@ class BalancedTrainer(Trainer):
     def _scale_clipping(self) -> None:
         """Change `max_grad_norm` for this step. Not all versions of the Trainer clip in a method of their own."""
         runner = runner_of(self.optimizer)
-        if runner and not runner.shares_gradients and self.args.max_grad_norm:
+        if runner and not needs_last_pass(runner) and self.args.max_grad_norm:
             # Each rank clips its own gradient, whose noise grows with the square root of the weight.
             max_norm = self.args.max_grad_norm * self._step_weight**0.5
             self._until_clipped.enter_context(replacing(self.args, "max_grad_norm", max_norm))

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip import tasks
-from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.method_choice import Choice, choose_method
+from hvd_gossip.algorithms.method_choice import Method, Request, choose_method
+from hvd_gossip.algorithms.registry import GOSSIP, GOSSIP_ON_GRAPH, MEAN
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.runs import stored_options
-from hvd_gossip.mixing.dtypes import compression_dtype
+from hvd_gossip.mixing.dtypes import INT4, compression_dtype
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.tasks import Task, check_folder_options
@@ -45,16 +45,17 @@ __all__ = [
     "graph_size",
     "identity",
     "is_evaluated",
-    "method_choice",
+    "method_of",
     "nested",
     "parse_failures",
     "remaining_failures",
+    "request_of",
     "resolve",
     "run_path",
     "stored",
     "unflatten",
     "warn_of_late_failures",
-    "with_algorithm",
+    "with_method",
     "with_optimizer",
 ]
 
@@ -136,17 +137,24 @@ def with_optimizer(config: TrainConfig) -> TrainConfig:
     return dataclasses.replace(config, optimizer=dataclasses.replace(config.optimizer, name=name))
 
 
-def method_choice(config: TrainConfig) -> Choice:
-    """Return the method that the options of a new run ask for."""
-    compression = compression_dtype(config.compression)
-    return choose_method(
-        config.algorithm, config.graph, config.group_size, config.fit_to_link, config.overlap, compression
-    )
+def request_of(config: TrainConfig) -> Request:
+    """Return what the options of a run ask for."""
+    has_graph = config.graph != AUTO or config.group_size is not None
+    compression = AUTO if config.compression == AUTO else compression_dtype(config.compression)
+    return Request(config.algorithm, has_graph, config.fit_to_link, config.overlap, compression)
 
 
-def with_algorithm(config: TrainConfig) -> TrainConfig:
-    """Return the configuration with the algorithm that "auto" or "gossip" stands for in a new run."""
-    return dataclasses.replace(config, algorithm=method_choice(config).algorithm)
+def method_of(config: TrainConfig) -> Method:
+    """Return the method of a new run on one node, or that of a run whose options are explicit."""
+    return choose_method(request_of(config))
+
+
+def with_method(config: TrainConfig, method: Method) -> TrainConfig:
+    """Return the configuration with explicit options for a method."""
+    compression = config.compression
+    if compression == AUTO and method.compression != AUTO:
+        compression = "int4" if method.compression is INT4 else "none"
+    return dataclasses.replace(config, algorithm=method.spec, compression=compression)
 
 
 def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:
@@ -243,7 +251,7 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
     Raises:
         ValueError: the task has no such model.
     """
-    config = with_algorithm(config)
+    config = with_method(config, method_of(config))
     recipe, model = fit(config, task, n), task.model
     if config.model is not None:
         spec_string.check_choice("model", config.model, task.models, owner=f"task {config.task!r}")
@@ -279,14 +287,15 @@ def run_path(config: TrainConfig, n: int) -> Path:
 
 def default_run(config: TrainConfig, n: int) -> str:
     """Return a run folder named after the main options."""
-    config = with_algorithm(config)
-    method = algorithm(config.algorithm)
+    chosen = method_of(config)
+    method = chosen.algorithm
+    spec = GOSSIP if chosen.spec == GOSSIP_ON_GRAPH else chosen.spec
     # Stored runs of local SGD and similar methods have their unused graph in the name, and must still be found.
     graph = "" if method.centralized or method.chooses_groups else f"-{config.graph}"
     wire = "" if config.compression in (AUTO, "none") else f"-{config.compression}"
     wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"
-    name = f"{config.task}{graph}-{config.algorithm}{wire}-n{n}{groups}-s{config.seed}"
+    name = f"{config.task}{graph}-{spec}{wire}-n{n}{groups}-s{config.seed}"
     return "runs/" + "".join(c if c.isalnum() or c in "-_." else "_" for c in name)
 
 
@@ -320,8 +329,9 @@ def stored(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def with_plain_compression(values: dict[str, Any]) -> dict[str, Any]:
-    """Replace the compression "auto" by "none"; a run stores few bits as an option of its algorithm."""
-    return values | {"compression": "none"} if values.get("compression") == AUTO else values
+    """Replace the compression "auto" by "none", except for the mean. Gossip stores few bits in its algorithm."""
+    is_plain = values.get("compression") == AUTO and values.get("algorithm") != MEAN
+    return values | {"compression": "none"} if is_plain else values
 
 
 def identity(config: TrainConfig) -> dict[str, Any]:

@@ -57,8 +57,8 @@ class OptimizerConfig:
     weight_decay: NonNegativeFloat | None = None
     """Weight decay (default: from the task's recipe)."""
     clip_norm: NonNegativeFloat | None = None
-    """Largest L2 norm of the gradient; 0 disables clipping. With allreduce, the mean gradient is clipped, and otherwise
-    that of each replica (default: from the task's recipe)."""
+    """Largest L2 norm of the gradient; 0 disables clipping. SGD clips the mean gradient, unless the algorithm is a
+    decentralized one from a paper (default: from the task's recipe)."""
 
 
 @dataclass
@@ -130,14 +130,14 @@ class TrainConfig:
     neighbors to 2 within the run. A resumed run keeps its graph."""
     algorithm: str = "auto"
     """The training algorithm, as NAME:option=value,…. gossip tracks allreduce without a graph, and takes options as in
-    gossip:tolerance=0.03. Without options, it gives way to dpsgd if graph, group_size or fit_to_link is set.
-    adaptive_groups is gossip with exact averages. auto is gossip, or allreduce with compression int4. A resumed run
-    keeps its algorithm.
+    gossip:tolerance=0.03. mean averages gradients, in 4 bits between nodes. auto is gossip, or allreduce with
+    compression int4. With graph, group_size or fit_to_link, auto is D-PSGD with the step sizes of allreduce, and gossip
+    adds its momentum correction. adaptive_groups is gossip with exact averages. A resumed run keeps its algorithm.
     The other choices are dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
     (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
     delay_by_one, delayed (stale gradients), diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd,
     noloco, periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global, and solo (no communication).
-    With Adam, add gain=true to match the step size of allreduce."""
+    These follow their papers. With Adam or clipping, add gain=true to match the step size of allreduce."""
     allreduce_backend: str = "horovod"
     """Backend of the allreduce algorithm: horovod, mpi (if Horovod is not installed), nccl or gloo. On GPUs, nccl is
     used instead of Horovod if Horovod was built without NCCL. With compression int4, transport applies instead."""

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.algorithms.registry import GOSSIP
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
@@ -66,19 +67,28 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     if config.group_size == "node":
         config = dataclasses.replace(config, group_size=str(ranks_of_node(ranks)))
     # Ranks may see different folders, and that of rank 0 counts.
-    config = from_first(ranks, partial(setup.keep_algorithm, config, size, spans_nodes=ranks.spans_nodes))
+    typed = config.algorithm
+    config = from_first(ranks, partial(setup.choose_algorithm, config, size, ranks.spans_nodes))
     if config.graph == AUTO:
         config = choose_graph(config, ranks, size)
     config = from_first(ranks, partial(setup.keep_recipe, config, size))
     ada_rule = from_first(ranks, partial(adaptive_graph.choose_rule, config, size))
     task = share_task(config, ranks, size) if config.task in LOADED_ONCE else None
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size, task, ada_rule)))
+    parts = parts._replace(name=name_of(typed, config))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend: type[MPIBackend] = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
     if parts.config.data.sharding == "balanced":
         backend = BalancedMPIBackend
     return Trainer(parts, backend(parts, ranks))
+
+
+def name_of(typed: str, config: TrainConfig) -> str:
+    """Return the name of a run's method: what the user has typed, or what "auto" has become."""
+    if typed != AUTO:
+        return typed
+    return GOSSIP if setup.method_of(config).chooses_groups else config.algorithm
 
 
 def share_task(config: TrainConfig, ranks: World, size: int) -> Task:
@@ -136,7 +146,8 @@ def simulate(config: TrainConfig) -> Path:
     setup.method_of(config, is_simulated=True)
     if config.elastic:
         config = choose_part(config, n)
-    config = setup.keep_algorithm(config, n, SIMULATED)
+    typed = config.algorithm
+    config = setup.choose_algorithm(config, n, prefix=SIMULATED)
     if config.run is None:
         if config.graph == AUTO and not setup.method_of(config).chooses_groups:
             config = dataclasses.replace(config, graph=DENSE)
@@ -144,6 +155,7 @@ def simulate(config: TrainConfig) -> Path:
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
     parts = setup.build(config, n)
     parts = parts._replace(config=with_vmap_defaults(config, parts.config, parts.task.recipe))
+    parts = parts._replace(name=name_of(typed, config))
     configuration.check_simulated(parts.config)
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend
     while (path := Trainer(parts, backend(parts)).run()) is None:

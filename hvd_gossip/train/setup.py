@@ -14,13 +14,12 @@ from typing import NamedTuple
 from torch import nn
 
 from hvd_gossip import tasks
-from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.adaptive_groups import with_few_bits
+from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options
-from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.method_choice import gossip_options
+from hvd_gossip.algorithms.method_choice import choose_method
+from hvd_gossip.algorithms.registry import MEAN
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
@@ -51,6 +50,7 @@ class Setup(NamedTuple):
         algorithm: what is run.
         schedule: round -> graph, of replicas or of groups of them.
         conventions: those that the run was begun with.
+        name: what the user calls the method, if that is not its spec string.
     """
 
     config: TrainConfig
@@ -58,6 +58,7 @@ class Setup(NamedTuple):
     algorithm: Algorithm
     schedule: Schedule
     conventions: Conventions = Conventions()
+    name: str | None = None
 
     @property
     def seeds(self) -> Seeds:
@@ -94,7 +95,7 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
         ValueError: values that are impossible or contradict each other, or data that is missing.
     """
     configuration.check_values(config, n)
-    config = choose_graph(keep_algorithm(config, n), n)
+    config = choose_graph(configuration.with_method(config, configuration.method_of(config)), n)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
     task = task or load_task(config, n)
@@ -213,41 +214,28 @@ def check(config: TrainConfig, n: int) -> None:
         build_method(config, n)
 
 
-def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: bool | None = None) -> TrainConfig:
-    """Return the configuration with the algorithm of its run folder, or of a new run, for "auto" and "gossip".
+def choose_algorithm(config: TrainConfig, n: int, spans_nodes: bool | None = None, prefix: str = "") -> TrainConfig:
+    """Return the configuration with the explicit method of its run folder, or of a new run.
 
     Args:
         config: as the user gave it.
         n: the number of replicas.
+        spans_nodes: whether the ranks are on several nodes, or None for a simulation, whose clock tells.
         prefix: of the names of default run folders.
-        spans_nodes: whether the ranks are on several nodes, where gossip uses few bits (default: as on the clock).
     """
-    chooses_bits = config.compression == AUTO
-    if chooses_bits:
-        config = dataclasses.replace(config, compression="none")
-    chosen = configuration.with_algorithm(config)
-    if configuration.method_choice(config).default is None:
-        return chosen
-    if chooses_bits:
-        chosen = choose_bits(chosen, n, prefix, config.clock.spans_nodes(n) if spans_nodes is None else spans_nodes)
-    if gossip_options(config.algorithm) or config.run is None:
-        return chosen
-    path = configuration.run_path(config, n) / run_folder.CONFIG
-    if path.exists() and run_folder.read_config(path).get("algorithm") == DPSGD.name:
-        return dataclasses.replace(config, algorithm=DPSGD.name)
-    return chosen
-
-
-def choose_bits(config: TrainConfig, n: int, prefix: str, spans_nodes: bool) -> TrainConfig:
-    """Return gossip's configuration with few bits if its run has begun with them, or begins on several nodes."""
+    request = configuration.request_of(config)._replace(
+        is_simulated=spans_nodes is None,
+        spans_nodes=config.clock.spans_nodes(n) if spans_nodes is None else spans_nodes,
+    )
     folder = configuration.run_path(config, n)
     if config.run is None:
         folder = folder.with_name(prefix + folder.name)
     path = folder / run_folder.CONFIG
-    few_bits = with_few_bits(config.algorithm)
-    has_few_bits = run_folder.read_config(path).get("algorithm") == few_bits if path.exists() else spans_nodes
-    # The name of the folder must not depend on the nodes.
-    return dataclasses.replace(config, algorithm=few_bits, run=config.run or str(folder)) if has_few_bits else config
+    method = choose_method(request, continued=run_folder.read_config(path).get("algorithm") if path.exists() else None)
+    if method.algorithm.chooses_groups or method.spec == MEAN:
+        # The name of the folder must not depend on the nodes.
+        config = dataclasses.replace(config, run=config.run or str(folder))
+    return configuration.with_method(config, method)
 
 
 def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> TrainConfig:
@@ -277,8 +265,9 @@ def method_of(config: TrainConfig, is_simulated: bool = False) -> Algorithm:
     Raises:
         ValueError: it is unknown, or cannot be combined with the other options.
     """
-    method = algorithm(configuration.with_algorithm(config).algorithm)
-    return check_options(method, options_of(config)._replace(is_simulated=is_simulated))
+    method = configuration.method_of(config).algorithm
+    check_options(method, options_of(config)._replace(is_simulated=is_simulated))
+    return method
 
 
 def options_of(config: TrainConfig) -> Options:

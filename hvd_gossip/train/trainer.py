@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 
 from torch.optim.lr_scheduler import LambdaLR
 
-from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
 from hvd_gossip.membership import link
@@ -428,8 +427,7 @@ class Trainer:
         self._recorder.claim()
         self._recorder.say(f"training on {self.backend.device_text}")
         self._describe_computation()
-        if feedback := self.backend.stepper.feedback:
-            self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, feedback))
+        self._recorder.say(self.backend.describe_method())
         self._recorder.say(f"peak learning rate {self._peak_lr:.3g} ({self._lr_reason})")
         record_data(self.folder, self.task)
         if self.task.summary is not None:

@@ -61,7 +61,6 @@ __all__ = [
     "has_step_hooks",
     "has_unscaled",
     "is_called_by_checkpoint",
-    "is_compiling_full_graph",
     "is_creating_optimizer_state",
     "is_flattening_optimizer_state",
     "is_fsdp1_parameter",
@@ -71,9 +70,9 @@ __all__ = [
     "local_tensor",
     "main_frame",
     "make_subclass",
-    "mark_as_constant",
     "mark_step_as_called",
     "mark_step_as_wrapped",
+    "may_break_graph",
     "non_persistent_buffers",
     "outside_transforms",
     "own_buffers",
@@ -340,17 +339,28 @@ def mark_step_as_called(optimizer: Any) -> None:
     optimizer._opt_called = True
 
 
+@mark_as_constant
+def is_in_full_graph() -> bool:
+    return is_compiling_full_graph()
+
+
+def may_break_graph() -> bool:
+    """Return whether the caller may run code that `torch.compile` cannot trace, such as a wait for other ranks."""
+    return not (torch.compiler.is_compiling() and is_in_full_graph())
+
+
 @functools.cache
-@patching("clip_grads_with_norm_", "With gossip, scale the loss instead of the gradients before you clip them")
-def call_before_clipping(listener: Callable[[Sequence[Tensor], Any], None]) -> None:
-    """From now on, call a function with the parameters and the limit before PyTorch clips gradients by their norm."""
+@patching("clip_grads_with_norm_", "With clipped SGD, use algorithm='mean'")
+def call_before_clipping(listener: Callable[[Sequence[Tensor], Any, Tensor], None]) -> None:
+    """From now on, call a function with the parameters, the limit and the norm before PyTorch clips by that norm."""
+    untraced = disable_dynamo(listener)
 
     def wrap(clip: Callable[..., None]) -> Callable[..., None]:
-        def announced(parameters: Any, max_norm: Any, *arguments: Any, **options: Any) -> None:
+        def announced(parameters: Any, max_norm: Any, total_norm: Tensor, *arguments: Any, **options: Any) -> None:
             parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-            if not torch.compiler.is_compiling():
-                listener(parameters, max_norm)
-            clip(parameters, max_norm, *arguments, **options)
+            if may_break_graph():
+                untraced(parameters, max_norm, total_norm)
+            clip(parameters, max_norm, total_norm, *arguments, **options)
 
         return announced
 

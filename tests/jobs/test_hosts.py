@@ -134,7 +134,7 @@ def test_unequal_hosts_average_behind_the_computation_and_end_with_averages_unde
     with nodes.hosts(2, 2) as (settings, _):
         job = run(3, SCRIPTS / "averages_on_hosts.py", **settings).check()
     assert job.out.splitlines() == ["done"] * 3
-    assert "graph auto is node_peers:ranks_per_node=2 on 2 nodes" in job.err
+    assert "on graph node_peers:ranks_per_node=2" in job.err
 
 
 def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python):

@@ -156,22 +156,32 @@ def test_the_first_step_names_the_method_once(caplog):
     assert all("algorithm gossip; updates of AdamW are scaled" in line for line in lines)
 
 
-@pytest.mark.parametrize("method", ["auto", "gossip"])
-def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save(method):
-    old = Script(algorithm="dpsgd")
+def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save():
+    old = Script(algorithm="dpsgd:gain=true")
     old.train(range(5))
     saved = old.save()
     del saved[1]["hvd_gossip"]["method"]
-    between, new = Script(algorithm=method), Script(algorithm=method)
+    between, new = Script(algorithm="auto"), Script(algorithm="auto")
     between.load(saved)
     new.load(between.save())
     assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
     assert new.gossip.requested_algorithm.name == "dpsgd"
 
 
+@pytest.mark.parametrize(("graph", "expected"), [({}, "adaptive_groups"), ({"graph": "ring"}, "dpsgd")], ids=str)
+def test_a_state_of_plain_dpsgd_does_not_replace_gossip(graph, expected):
+    old = Script("sgd", algorithm="dpsgd")
+    old.train(range(5))
+    new = Script("sgd", **graph)
+    new.load(old.save())
+    new.train(range(5, 8))
+    assert new.gossip.method.name == "gossip"
+    assert new.gossip.requested_algorithm.name == expected
+
+
 @pytest.mark.parametrize("method", ["auto", "gossip"])
 def test_set_graph_goes_on_with_dpsgd_and_auto_with_gossip(method):
-    named, script = Script(graph="ring"), Script(algorithm=method)
+    named, script = Script(graph="ring", algorithm=method), Script(algorithm=method)
     script.optimizer.set_graph("ring")
     assert torch.equal(script.train(range(6)), named.train(range(6)))
     script.optimizer.set_graph("auto")

@@ -38,19 +38,19 @@ def graph_of(optimizer):
 
 def test_one_node_trains_as_on_the_exponential_graph(here, caplog):
     parameters_equal(trained(here, 3)[0], trained(here, 3, graph="exponential")[0], exact=True)
-    assert "graph auto" not in caplog.text
+    assert "on graph" not in caplog.text
 
 
 def test_several_nodes_have_one_peer_and_are_told_so(here, on_nodes, caplog):
     on_nodes(1)
     assert graph_of(trained(here)[1]) == ("base_k:k=1" if here.size > 1 else "exponential")
-    assert ("graph auto is base_k:k=1" in caplog.text) == (here.size > 1 and here.rank == 0)
+    assert ("on graph base_k:k=1" in caplog.text) == (here.size > 1 and here.rank == 0)
 
 
 def test_an_algorithm_without_a_graph_is_told_of_none(here, on_nodes, caplog):
     on_nodes(1)
     trained(here, algorithm="diloco")
-    assert "graph auto" not in caplog.text
+    assert "on graph" not in caplog.text
 
 
 @pytest.mark.parametrize("before", [1, 2, 100])

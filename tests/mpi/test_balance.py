@@ -700,7 +700,8 @@ def test_bursts_of_a_plain_loader_get_the_hint(clock, hints):
 
 @several_ranks
 @pytest.mark.parametrize(
-    ("algorithm", "power", "warns"), [("gossip", 0, True), ("gossip", 0.5, False), ("auto", 0, False)]
+    ("algorithm", "power", "warns"),
+    [("dpsgd", 0, True), ("dpsgd", 0.5, False), ("gossip", 0, False), ("auto", 0, False)],
 )
 def test_clipping_that_cancels_the_weight_is_warned(recwarn, algorithm, power, warns):
     loader = hvd.BalancedLoader(samples(), 8, drop_last=True, shares=[2, *[8] * (hvd.size() - 2), 14])

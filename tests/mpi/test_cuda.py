@@ -179,6 +179,7 @@ def test_the_device_refuses_what_cuda_would_and_counts_waits(cuda, gpu):
         GOSSIP,
         GOSSIP | {"optimizer": "AdamW"},
         {"overlap": True},
+        {"graph": "ring", "optimizer": "AdamW"},
         {"algorithm": "dpsgd"},
         {"algorithm": "allreduce"},
         {"algorithm": "dpsgd:correct_momentum=true"},

@@ -12,7 +12,7 @@ from torch.nn.utils import clip_grad_norm_
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.mixing.clipping import CommonClipping
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 
@@ -25,7 +25,7 @@ def clip(script, step):
 
 def test_the_mean_builds_nothing_of_gossip(monkeypatch):
     pretend_nodes(monkeypatch, range(hvd.size()))
-    for kind in (NeighborMixer, PendingWork, RankFeedback, GradientProbe, FlatParameters):
+    for kind in (NeighborMixer, PendingWork, RankFeedback, CommonClipping, FlatParameters):
         monkeypatch.setattr(kind, "__init__", lambda self, *_, **__: pytest.fail(f"{type(self)} was built"))
     script = Script()
     hvd.broadcast_parameters(script.model.state_dict(), 0)

@@ -327,8 +327,13 @@ def test_a_graph_ends_the_fallback_and_auto_restores_it(name):
     assert_equal_replicas(model)
 
 
-@pytest.mark.parametrize("algorithm", ["gossip", "adaptive_groups", "dpsgd", "no name"])
-@pytest.mark.parametrize("default", ["auto", "gossip"])
+@pytest.mark.parametrize(
+    ("default", "algorithm"),
+    [
+        *(("auto", algorithm) for algorithm in ("gossip", "adaptive_groups", "dpsgd", "no name")),
+        *(("gossip", algorithm) for algorithm in ("gossip", "adaptive_groups")),
+    ],
+)
 def test_a_state_continues_with_its_method(algorithm, default):
     kind = partial(ScheduleFree, lr=0.05)
     dtype = torch.bfloat16 if algorithm == "dpsgd" else torch.float64

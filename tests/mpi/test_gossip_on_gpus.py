@@ -60,3 +60,31 @@ def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
     assert ours.bytes - plain.bytes <= (125 if per_node == 1 else 150)
     # Each rank keeps the rounding error of its share of the mean.
     assert ours.copies - plain.copies <= 3.4 + 1 / here.size
+
+
+@pytest.mark.ranks(2, 4, reason="one rank sends nothing")
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
+def test_a_graph_with_allreduces_step_sizes_obeys_nccl(here, kind, monkeypatch):
+    def train(device):
+        parameters = [nn.Parameter(torch.zeros(LENGTH, device=device)) for _ in range(TENSORS)]
+        optimizer = hvd.DistributedOptimizer(kind(parameters, lr=0.1), graph="ring")
+        generator = torch.Generator().manual_seed(hvd.rank())
+        for _ in range(5):
+            for parameter in parameters:
+                parameter.grad = torch.randn(LENGTH, generator=generator).to(device)
+            cuda.waits.clear()
+            nn.utils.clip_grad_norm_(parameters, 1.0)
+            optimizer.step()
+        # Adam's samples are the only values that the host reads.
+        assert kind is torch.optim.AdamW or not cuda.waits
+        optimizer.gossip.cancel_pending()
+        return torch.cat(parameters).detach().cpu()
+
+    with pretended_cuda(monkeypatch) as cuda:
+        hvd.init()
+        torch.cuda.set_device(here.rank)
+        on_gpu = train("cuda")
+        check_groups(here, cuda)
+        expected = train("cpu")
+        hvd.shutdown()
+    assert (on_gpu - expected).norm() < 1e-3 * expected.norm()

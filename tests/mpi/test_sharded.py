@@ -275,14 +275,15 @@ def test_mixed_precision_follows_allreduce(here, mesh, dtype):
     torch.testing.assert_close(*results, rtol=0, atol=0.015)
 
 
-def test_clipping_is_measured_on_the_whole_replica(here, mesh, replicated):
+@pytest.mark.parametrize("options", [{"algorithm": "gossip"}, {"graph": "complete"}], ids=str)
+def test_all_shards_clip_by_the_factor_of_the_mean_gradient(here, mesh, replicated, options):
     """An unsharded replica on the first rank of each mesh is the reference."""
     firsts = hvd.add_process_set(range(0, here.size, 2))
-    gains = []
+    results = []
     for is_sharded in (True, False):
         model = fully_shard(network(), mesh=mesh["shard"]) if is_sharded else network()
-        options = {} if is_sharded else {"process_set": firsts}
-        optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), algorithm="gossip", **options)
+        ranks = {} if is_sharded else {"process_set": firsts}
+        optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), **options, **ranks)
         for step in range(12):
             own = here.rank if is_sharded else slice(here.rank, here.rank + 2)
             x, y = (tensor[own] for tensor in batches(step, here.size))
@@ -290,9 +291,8 @@ def test_clipping_is_measured_on_the_whole_replica(here, mesh, replicated):
             nn.functional.mse_loss(model(x), y).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             optimizer.step()
-        gains.append(optimizer.gossip.feedback and optimizer.gossip.feedback.gain)
-    assert gains[0] > 1.01
-    assert gains[0] == pytest.approx(here.bcast(gains[1]), rel=1e-5)
+        results.append(values(model))
+    torch.testing.assert_close(here.bcast(results[0]), here.bcast(results[1]))
 
 
 @pytest.mark.parametrize("options", [{"graph": "complete"}, {}, {"compression": "int4"}], ids=str)

@@ -13,7 +13,6 @@ from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss, refer
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import nn, optim
 
-from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.delays import Delays
 from hvd_gossip.algorithms.feedback.ladders import GroupLadder
@@ -151,10 +150,9 @@ def test_a_state_of_the_previous_default_continues_with_it():
     assert new.state_dict()["method"] == "dpsgd"
 
 
-@pytest.mark.parametrize("options", [{"graph": "ring"}, {"group_size": 2}, {"algorithm": "dpsgd"}])
-def test_naming_how_to_average_gives_plain_dpsgd_and_a_warning_with_adam(options):
+def test_the_papers_dpsgd_gets_a_warning_with_adam():
     with pytest.warns(UserWarning, match="AdamW are up to 2 times shorter .* 'dpsgd:gain=true'"):
-        sim = Simulator(build_model(), 4, OPTIMIZERS["adamw"], loss, **options)
+        sim = Simulator(build_model(), 4, OPTIMIZERS["adamw"], loss, algorithm="dpsgd")
     assert (sim.algorithm.name, sim.feedback) == ("dpsgd", None)
 
 
@@ -192,7 +190,7 @@ def test_an_unknown_optimizer_is_left_unscaled_until_it_says_that_it_normalizes(
         sim = Simulator(build_model(), 4, factory, loss, algorithm="auto" if factory is declared else "adaptive_groups")
         train(sim, range(6))
         assert (sim.feedback.gain > 1) == (factory is declared)
-        assert words in describe_method(algorithm("auto"), sim.optimizer, sim.feedback)
+        assert words in describe_method(sim.method, sim.optimizer)
 
 
 def test_simulated_adpsgd_has_the_gain_and_resumes_with_it():

@@ -22,6 +22,7 @@ from hvd_gossip.algorithms.compatibility import (
     runs_in_background,
     why_mpi_only,
 )
+from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.sim import Simulator
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.sim.event_simulator import EventSimulator
@@ -90,7 +91,7 @@ def test_a_subclass_that_adds_an_average_keeps_its_graph(monkeypatch, spec):
 def test_only_mpi_carries_what_needs_a_thread_or_survives_a_rank():
     assert why_mpi_only(algorithm("dpsgd"), Options(overlap=True)) is None
     assert "second thread" in why_mpi_only(algorithm("adpsgd"), Options())
-    assert "second thread" in why_mpi_only(check_options(algorithm("dpsgd"), Options(fit_to_link=True)), Options())
+    assert "second thread" in why_mpi_only(choose_method(Request(fit_to_link=True)).algorithm, Options())
     assert "failed ranks" in why_mpi_only(algorithm("dpsgd"), Options(on_failure=True))
 
 

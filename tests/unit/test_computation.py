@@ -94,20 +94,6 @@ def test_allreduce_clips_the_mean_and_others_clip_each_replica(name):
         torch.testing.assert_close(sim.stack.replica(replica).weight, plain.weight - plain.weight.grad)
 
 
-def test_gossip_makes_up_for_clipping_each_replica():
-    def distance(**options):
-        torch.manual_seed(0)
-        model = nn.Linear(30, 2, bias=False)
-        sim = Simulator(model, 16, lambda parameters: torch.optim.SGD(parameters, 0.1), clip_norm=0.05, **options)
-        for inputs in torch.randn(80, 16, 2, 30):
-            sim.step((inputs, (inputs[..., 0] > 0).long()))
-        return (sim.stack.averaged().weight - model.weight).norm().item()
-
-    expected = distance(algorithm="allreduce")
-    assert distance(graph="complete") < 0.5 * expected
-    assert distance(algorithm="gossip") == pytest.approx(expected, rel=0.2)
-
-
 def test_auto_follows_the_gpu_and_the_model():
     def chosen(model, is_simulated=False):
         return [choose_precision("auto", capability, model, is_simulated) for capability in (0, 6, 7, 9)]

@@ -206,7 +206,7 @@ def test_other_numbers_of_bits_are_refused(bits):
 
 
 def test_options_of_auto_are_refused_with_the_name_that_takes_them():
-    with pytest.raises(ValueError, match="only gossip takes options, as in 'gossip:tolerance=0.03'"):
+    with pytest.raises(ValueError, match="auto takes no options. Gossip does, as in 'gossip:tolerance=0.03'"):
         algorithm("auto:bits=4")
 
 
@@ -224,15 +224,15 @@ def test_gossip_with_options_still_chooses_its_averages_by_the_nodes(spans_nodes
 
 @pytest.mark.parametrize("argument", [{"graph": "ring"}, {"group_size": 2}], ids=str)
 def test_a_graph_cannot_drop_the_options_of_gossip(argument):
-    with pytest.raises(ValueError, match=f"{next(iter(argument))}.*'gossip'.*dpsgd"):
+    with pytest.raises(ValueError, match=f"{next(iter(argument))}.*'gossip' without options"):
         Simulator(build_model(), 4, SGD, loss, algorithm="gossip:tolerance=0.03", **argument)
 
 
-def test_a_state_of_dpsgd_does_not_drop_the_options_of_gossip_silently():
+def test_a_state_of_dpsgd_does_not_replace_gossip_or_its_options():
     state = trained(4, 2, algorithm="dpsgd").state_dict()
     sim = Simulator(build_model(), 4, SGD, loss, algorithm="gossip:tolerance=0.03")
-    with pytest.warns(UserWarning, match="gossip's options 'tolerance=0.03' have no effect"):
-        sim.load_state_dict(state)
+    sim.load_state_dict(state)
+    assert sim.method.spec == "adaptive_groups:tolerance=0.03"
 
 
 def test_bits_and_a_compression_exclude_each_other():

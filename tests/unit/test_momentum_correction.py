@@ -1,7 +1,6 @@
 """D-PSGD with `correct_momentum`: its equation, its stability on every graph, and what it refuses."""
 
 import copy
-import warnings
 from functools import partial
 
 import pytest
@@ -217,13 +216,15 @@ def test_a_graph_that_allows_no_correction_gives_a_warning():
         ("ada:k0=14,over=10", 0.9, False),
     ],
 )
-def test_decentlam_warns_where_it_diverges(graph, momentum, diverges):
+def test_decentlam_is_refused_where_it_diverges(graph, momentum, diverges):
     n = 32
     optimizer = partial(torch.optim.SGD, lr=0.001, momentum=momentum)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        sim = Simulator(build_model(), n, optimizer, loss, graph=graph, algorithm="decentlam")
-    assert ["'decentlam' diverges on graph" in str(warning.message) for warning in caught] == [True] * diverges
+    if diverges:
+        with pytest.raises(ValueError, match="'decentlam' diverges on graph"):
+            Simulator(build_model(), n, optimizer, loss, graph=graph, algorithm="decentlam")
+    # The check sees only the momentum that the optimizer begins with.
+    sim = Simulator(build_model(), n, partial(optimizer, momentum=0.1), loss, graph=graph, algorithm="decentlam")
+    sim.optimizer.param_groups[0]["momentum"] = momentum
     for step in range(200):
         sim.epoch = step // 20
         sim.step(batch(step, n))

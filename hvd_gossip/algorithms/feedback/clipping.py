@@ -1,51 +1,119 @@
-"""The gain for SGD with gradients that are clipped by their norm.
+"""Clipping by norm for optimizers such as SGD, whose update is proportional to the gradient.
 
-Clipping normalizes too. Allreduce clips the mean gradient, but each replica clips its own, which noise makes longer.
-If clipping shrinks the local gradients by a factor c, the mean of them has to be multiplied by
-`min(1/c, sqrt(mean_i |g_i|^2 / |mean_i g_i|^2))` to equal the clipped mean gradient.
+Allreduce clips the mean gradient. A replica's own gradient is longer, because of its noise, so clipping it shortens the
+steps too much. Replicas that average in every step therefore all use the factor that clips their mean gradient. They
+find its norm from a *sketch*: each replica adds its values into 1,024 sums, with random signs that all of them share.
+The mean of the sketches is the sketch of the mean gradient, and has about its norm.
+
+Other replicas cannot wait for each other in a step, and get a gain instead. If clipping shrinks their gradients by a
+factor c, it is `min(1/c, sqrt(mean_i |g_i|^2 / |mean_i g_i|^2))`, from earlier steps.
+
+Source: Charikar et al., Finding Frequent Items in Data Streams (2002), for the sketch.
 """
 
 from __future__ import annotations
 
-import math
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.gain import TOLERANCE
+from hvd_gossip.graphs.seeds import generator
+from hvd_gossip.utils import accelerator
 
-__all__ = ["Clipping", "ClippingDetector"]
+__all__ = ["REPORT_LENGTH", "Clipping", "clip_factor", "common_factors", "report", "sketch"]
 
+SUMS = 1024
+"""The length of a sketch. Its norm has a standard error of 2 %."""
+REPORT_LENGTH = SUMS + 4
+CHUNK = 1 << 22
+"""The number of values that are copied and added up at a time."""
 DECAY = 0.9
 """Per step, of the running means. Clipping forgets earlier gradients at once, so this only smooths the estimate."""
-SAME_NORM = 1e-4
-"""Relative difference up to which two norms count as equal."""
 
 
-@dataclass
-class ClippingDetector:
-    """Tells clipping from other ways in which a script scales its gradients: it gives the same norm again and again.
+def clip_factor(norm: Tensor, limit: float | Tensor) -> Tensor:
+    """Return the factor by which `clip_grad_norm_` multiplies a gradient of this norm."""
+    return (limit / (norm + 1e-6)).clamp(max=1)
 
-    Attributes:
-        last_norm: of this replica's gradient in the last measured step.
-        threshold: the last norm that occurred twice in a row.
+
+@cache
+def signs_on(device: torch.device) -> Tensor:
+    """Return random signs, which are the same in all processes."""
+    bits = generator("signs of a sketch", 0).randint(2, size=CHUNK + SUMS, dtype=np.int8)
+    with torch.inference_mode(False):
+        return accelerator.to_device(torch.from_numpy(2 * bits - 1), device)
+
+
+def chunks_of(matrices: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], int]]:
+    """Yield the columns of some matrices in lists of at most `CHUNK` columns, with the number of columns."""
+    pieces: list[Tensor] = []
+    length = 0
+    for matrix in matrices:
+        for piece in matrix.split(CHUNK, dim=1) if matrix.shape[1] > CHUNK else (matrix,):
+            if length + piece.shape[1] > CHUNK:
+                yield pieces, length
+                pieces = []
+                length = 0
+            pieces.append(piece)
+            length += piece.shape[1]
+    yield pieces, length
+
+
+def sketch(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+    """Return the sketches of some replicas, `[replicas, SUMS]`.
+
+    Args:
+        matrices: the real values of each gradient, with a row for each replica. They are on one device.
+        dtype: the dtype of the sums.
 
     Example:
-        >>> detector = ClippingDetector()
-        >>> [detector.shrinkage(before, after) for before, after in [(4, 1), (2, 1), (0.6, 0.6), (5, 1)]]
-        [1.0, 0.5, 1.0, 0.2]
+        >>> round(float(sketch([torch.ones(1, 1_000_000)], torch.float32).norm()), -2)
+        1000.0
     """
+    rows = len(matrices[0])
+    sums = matrices[0].new_zeros(rows, SUMS, dtype=dtype)
+    for index, (pieces, length) in enumerate(chunks_of(matrices)):
+        values = torch.cat([*pieces, pieces[0].new_zeros(rows, -length % SUMS)], dim=1)
+        # The shift gives each chunk other signs, so that similar layers do not add up.
+        values *= signs_on(values.device).narrow(0, index % SUMS, values.shape[1])
+        sums += values.view(rows, -1, SUMS).sum(dim=1, dtype=dtype)
+    return sums
 
-    last_norm: float = 0.0
-    threshold: float = 0.0
 
-    def shrinkage(self, before: float, after: float) -> float:
-        """Return the factor by which a gradient was clipped, given its norm after the backward pass and in the step."""
-        if math.isclose(after, self.last_norm, rel_tol=SAME_NORM):
-            self.threshold = after
-        self.last_norm = after
-        is_clipped = 0 < after < before < math.inf and math.isclose(after, self.threshold, rel_tol=SAME_NORM)
-        return after / before if is_clipped else 1.0
+def report(sketches: Tensor, norms: Tensor, limit: float | Tensor) -> Tensor:
+    """Return what some replicas contribute to `common_factors`. It is zero for those with a NaN or an infinity.
+
+    Args:
+        sketches: the sketches of their gradients before clipping.
+        norms: the norms by which these would be clipped, `[replicas]`.
+        limit: the largest norm.
+    """
+    ones = torch.ones_like(norms)
+    numbers = torch.stack([sketches.norm(dim=1), norms, ones * limit, ones], dim=1)
+    reports = torch.cat([sketches, numbers], dim=1)
+    return reports.where(numbers.isfinite().all(dim=1, keepdim=True), 0)
+
+
+def common_factors(means: Tensor, add_shards: Callable[[Tensor], object] = id) -> Tensor:
+    """Return the factor that clips the mean gradient, for each row of mean reports.
+
+    The sketches only tell how much shorter the mean gradient is than those of the replicas. That ratio also carries
+    over to other norms than L2, and to parameters of other optimizers that the script has clipped in the same call.
+
+    Args:
+        means: the mean of all replicas' reports, `[rows, REPORT_LENGTH]`.
+        add_shards: sums a tensor in place over the ranks that hold the shards of a replica.
+    """
+    own, norm, limit, part = means[:, SUMS:].unbind(dim=1)
+    squares = torch.stack([means[:, :SUMS].norm(dim=1), own]).square()
+    add_shards(squares)
+    ratio = (squares[0] / squares[1]).sqrt()
+    return clip_factor(ratio * norm, limit / part).nan_to_num(1.0)
 
 
 @dataclass

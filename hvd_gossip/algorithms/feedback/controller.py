@@ -186,8 +186,8 @@ class Controller:
         """The most steps that no average has followed yet."""
         return self._ladder.max_period if self.state.delayed else self.state.local_steps
 
-    def note_squares(self) -> None:
-        """Note that the replicas share their second moments, which the plans of later steps take into account."""
+    def require_precision(self) -> None:
+        """Let later plans take at least 4 bits, because the replicas share their second moments or clip."""
         self._ladder.has_squares = True
 
     def end_delay(self) -> None:

@@ -2,7 +2,8 @@
 
 An optimizer such as Adam divides by the size of the local gradient, which holds n times the noise variance of the mean
 gradient. The mean of n replicas then moves up to `sqrt(n)` times more slowly than the model of allreduce. For each
-tensor, `gain = sqrt(mean_i |g_i|^2 / |mean_i g_i|^2)`, with both terms averaged over time.
+tensor, `gain = sqrt(mean_i |g_i|^2 / |mean_i g_i|^2)`, with both terms averaged over time. Where the
+second moments have floors, these account for the momentum, so g stands for the gradient minus the mean momentum.
 
 Source: Johnson et al., AdaScale SGD: A User-Friendly Algorithm for Distributed Training (2020), arXiv:2007.05105, uses
 the same ratio to scale the learning rate of centralized SGD.
@@ -22,6 +23,9 @@ DECAY = 0.99
 POWER_WITH_FLOORS = 1.25
 """The largest gradients of a tensor decide its ratio, and most others are noisier. Where floors of the second moments
 hold back the former, the gain is raised to this power to suit the latter."""
+EARLY_POWER = 0.5
+"""The power begins this much higher, and falls as the running means fill. In the first steps, a few gradients are far
+larger than the rest. A power that stayed high would make some models unstable near their highest learning rate."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
 
@@ -78,7 +82,8 @@ class Gains:
         local, mean = np.sqrt(moments[:, :2] / moments[:, 2:]).T + epsilons
         ratios = local / np.maximum(mean, 1e-150)
         # Independent noise gives sqrt(n). More is measured only where the gradients of the replicas cancel out.
-        gains = np.clip(ratios**POWER_WITH_FLOORS if has_floors else ratios, 1, replicas**0.5)
+        powers = POWER_WITH_FLOORS + EARLY_POWER * (1 - moments[:, 2]) if has_floors else 1
+        gains = np.clip(ratios**powers, 1, replicas**0.5)
         gains[gains < 1 + TOLERANCE] = 1
         for position, gain, row in zip(positions, gains.tolist(), moments.tolist(), strict=True):
             self.values[position] = gain

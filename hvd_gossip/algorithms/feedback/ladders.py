@@ -20,8 +20,8 @@ ROUNDING_SPREAD = 2.0
 """What rounding to b bits adds to the excess loss is this times `4^-b`, in the same unit."""
 AUTOMATIC_BITS = (2, 3, 4, 5)
 BITS_WITH_SQUARES = (4, 5)
-"""With Adam, fewer bits raise the final loss by more than the excess loss shows. They would also save little, since the
-squares take 4 bits in any case."""
+"""With Adam or clipping, fewer bits raise the final loss by more than the excess loss shows. With Adam they would also
+save little, since the squares take 4 bits in any case."""
 FEW_REPLICAS = 16
 """With more replicas, the excess loss of rounding counts `sqrt(n / FEW_REPLICAS)` times. It misses the rounding error
 of the mean, which does not shrink with n as the noise of the mean gradient does."""
@@ -56,7 +56,7 @@ class Ladder(ABC):
 
     Attributes:
         has_one_bit: whether few-bit averages send a single bit on rung 0 of an unlimited run.
-        has_squares: whether the replicas share their second moments.
+        has_squares: whether the replicas share their second moments, or have clipped their gradients.
     """
 
     has_one_bit = False

@@ -106,7 +106,7 @@ class LocalUpdate:
         self._device_steps: dict[int, float] = {}
         self._options: list[tuple[MutableMapping[str, Any], dict[str, Any]]] = []
 
-    def _steps_of(self, optimizer: torch.optim.Optimizer, trained: Trained) -> float:
+    def steps_of(self, optimizer: torch.optim.Optimizer, trained: Trained) -> float:
         """Return how many steps an optimizer has taken for a parameter, or 0 if it does not count them."""
         step = optimizer.state.get(trained.parameter, {}).get("step", 0.0)
         if not isinstance(step, Tensor) or not accelerator.is_on_device(step):
@@ -160,7 +160,7 @@ class LocalUpdate:
         """Return the gain of a parameter in the last step, or in the next one."""
         if isinstance(optimizer, torch.optim.RAdam):
             group = optimizer.param_groups[trained.group_index]
-            if not optimizer_kinds.rectification(group, max(1, self._steps_of(optimizer, trained) + steps_ahead)):
+            if not optimizer_kinds.rectification(group, max(1, self.steps_of(optimizer, trained) + steps_ahead)):
                 return 1.0
         return gains[trained.position]
 
@@ -232,7 +232,7 @@ class LocalUpdate:
             if not factors[trained.group_index]:
                 continue
             state = optimizer.state.get(trained.parameter, {})
-            step = self._steps_of(optimizer, trained)
+            step = self.steps_of(optimizer, trained)
             if form := optimizer_kinds.step_per_momentum(optimizer, group, state, step):
                 momentum, squares, scale = form
                 factor = factors[trained.group_index] / (scale * self._gain_of(optimizer, trained, gains))

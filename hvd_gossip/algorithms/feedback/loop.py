@@ -28,8 +28,8 @@ from hvd_gossip.algorithms.feedback.local_update import (
     effective_gradients,
     trained_parameters,
 )
-from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, lengths_of
-from hvd_gossip.algorithms.feedback.second_moments import SecondMoments
+from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Momenta, lengths_of
+from hvd_gossip.algorithms.feedback.second_moments import Floors, SecondMoments
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans
@@ -37,18 +37,18 @@ from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Block", "Feedback", "Method", "initial_state"]
+__all__ = ["Block", "Feedback", "initial_state"]
 
 MAX_GAP, STEPS_PER_GAP = 7, 48
 """The gaps between measurements are random, so that no period can alias them. Their limit starts at one step, since
 training changes fastest in the beginning, and grows by one after so many steps."""
+GRAPH_FLOOR = 8
+"""On a graph, floors assume that a momentum is as free of noise as the mean of this many replicas."""
 
 
-class Method(Protocol):
+class Traits(Protocol):
     """What the loop needs to know about an `Algorithm`."""
 
-    @property
-    def asynchronous(self) -> bool: ...
     @property
     def uses_gain(self) -> bool | None: ...
     @property
@@ -91,58 +91,60 @@ class FeedbackState:
 class Feedback:
     """Measure the replicas, scale their updates by the gain, and let a controller choose their groups.
 
-    A runner calls `before_update` and `after_update` around each optimizer's step, and finally `end_step`. That is all
-    that the gain needs. An algorithm that corrects the momentum also calls `prepare_average` before the update, or
+    A runner calls `follow` once. In each step it calls `begin_step`, `before_update` and `after_update` around each
+    optimizer's update, `start_squares` and `end_step`. That is all that the gain needs.
+    An algorithm that corrects the momentum also calls `prepare_average` before the update, or
     `prepare_delayed_average` before a delayed average, and `correct_momentum` once the average has arrived.
 
     Args:
         size: the number of replicas.
         means: the object that averages the samples across replicas.
-        algorithm: determines whether the gain is used and whether the replicas run asynchronously. If they do, each
-            measurement is used when it arrives, and the next measurement starts only then.
-        controller: the controller that chooses the groups, or None to apply only the gain.
-        alternative: a controller for the other kind of averages, which takes over if its state is loaded, or None.
+        is_asynchronous: whether the replicas step at their own pace. Each measurement is then used when it arrives,
+            and the next one starts only then.
 
     Attributes:
+        controller: chooses the groups, or is None if only the gain is applied.
         averages: carries out the controller's plans.
         second_moments: shares the squared gradients.
         traffic: the data that one rank has sent for measurements.
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
-        mixer: averages the squared gradients. The runner sets it in each step.
         loss: the sum of the magnitudes of the local replicas' losses in this step, if the runner knows it.
         updated: the parameters that each optimizer has updated in its last step.
     """
 
-    mixer: Mixer
+    _mixer: Mixer
 
-    def __init__(
-        self,
-        size: int,
-        means: BackgroundMeans,
-        algorithm: Method,
-        controller: Controller | None,
-        alternative: Controller | None = None,
-    ) -> None:
+    def __init__(self, size: int, means: BackgroundMeans, is_asynchronous: bool = False) -> None:
         self.size = size
-        self.controller = controller
-        self._controllers = list(filter(None, [controller, alternative]))
+        self.controller: Controller | None = None
         self.averages = self._new_averages()
         self.second_moments = SecondMoments(size)
-        self.measurements = self._new_measurements(means, algorithm.asynchronous)
+        self.measurements = self._new_measurements(means, is_asynchronous)
         self.state = FeedbackState()
         self.gains = Gains()
         self.clipping = Clipping()
         self.traffic = Traffic()
         self.trained_ids: Collection[int] | None = None
-        self.is_coupled = algorithm.chooses_groups or algorithm.capabilities.averages_every_step
+        self.is_coupled = False
         self.loss: Tensor | None = None
         self.updated: dict[int, list[Trained]] = {}
-        self._uses_gain = bool(algorithm.uses_gain)
+        self._uses_gain = False
+        self._may_delay_squares = False
         self._share = 0.0
         self._shrinkage: Tensor | None = None
         self._updates: dict[int, LocalUpdate] = {}
         self._stepping: list[Trained] = []
+
+    def follow(self, algorithm: Traits, controller: Controller | None) -> None:
+        """Serve an algorithm from the next step on. The gains of an earlier one remain valid."""
+        self.is_coupled = algorithm.chooses_groups or algorithm.capabilities.averages_every_step
+        self._uses_gain = bool(algorithm.uses_gain)
+        # An average that begins a step would have to wait for the squares, or they for it.
+        self._may_delay_squares = not algorithm.capabilities.overlaps_backward
+        self.averages.reset()
+        self.controller = controller
+        self._replace_averages()
 
     def _new_measurements(self, means: BackgroundMeans, is_asynchronous: bool) -> Measurements:
         return Measurements(means, is_asynchronous)
@@ -160,7 +162,12 @@ class Feedback:
     @property
     def gain(self) -> float:
         """The factor by which updates are scaled, averaged over the trained tensors."""
-        return self.gains.mean * self.clipping.gain
+        return self.gains.mean * self._clipping_gain
+
+    @property
+    def _clipping_gain(self) -> float:
+        # Replicas that wait for each other in each step clip by a common factor instead.
+        return self.clipping.gain if self._uses_gain and not self.is_coupled else 1.0
 
     @property
     def excess_loss(self) -> float:
@@ -205,6 +212,20 @@ class Feedback:
         is_busy = self.measurements.is_asynchronous and self.measurements.pending
         return self.state.step >= self.state.due and not is_busy
 
+    @property
+    def _nodes(self) -> tuple[int, ...]:
+        return self.controller.nodes if self.controller else ()
+
+    def begin_step(self, blocks: Callable[[], Iterable[Block]], mixer: Mixer) -> None:
+        """Take the squares that the last step has left to this one. `mixer` averages those of this step."""
+        self._mixer = mixer
+        if self.second_moments.delayed:
+            self.second_moments.take_delayed(list(blocks()), mixer, self._nodes)
+
+    def start_squares(self) -> None:
+        """Start the mean of delayed squares. They come last, so that they do not hold up a blocking average."""
+        self.second_moments.start_delayed(self._mixer, self._nodes)
+
     def prepare_average(self, share: float) -> None:
         """Let the next update remember its result, so that this share of the following average can be fed back."""
         self._share = share
@@ -232,9 +253,19 @@ class Feedback:
     def share_second_moments(self, blocks: Sequence[Block], skips: bool = False) -> None:
         """Before the first optimizer's `before_update`, let the updates of all replicas have the same denominators."""
         trained = [trained_parameters(block.optimizer, self.trained_ids) for block in blocks]
-        if trained[0]:
-            self.gains.extend(trained[0][-1].position + 1)
-            self.second_moments.share(blocks, trained, self.mixer, self.controller, self.gains.values, skips)
+        if not trained[0]:
+            return
+        self.gains.extend(trained[0][-1].position + 1)
+        # The first step has no second moments yet to which the mean could be added later.
+        delays = self._may_delay_squares and self.state.step > 0
+        averaged = float(min(self.size, GRAPH_FLOOR))
+        if self.controller:
+            self.controller.require_precision()
+            plan = self.controller.plan
+            delays = plan.delays_squares
+            averaged = plan.groups.size / plan.period
+        floors = Floors.build(blocks[0], trained[0], self.gains.values, self.state.step, averaged)
+        self.second_moments.share(blocks, trained, self._mixer, floors, self._nodes, delays, skips)
 
     def _update_of(self, block: int) -> LocalUpdate:
         if block not in self._updates:
@@ -257,10 +288,10 @@ class Feedback:
         if trained:
             self.gains.extend(trained[-1].position + 1)
         if trained and self.is_measured:
-            self._begin_sample(optimizer, trained, rows, skips)
+            self._begin_sample(Block(optimizer, rows), block, trained, skips)
         if self._needs_gain(optimizer):
             self._update_of(block).begin(Block(optimizer, rows), self._stepping, self.gains.values)
-        elif self._uses_gain and self._stepping and self.clipping.gain > 1:
+        elif self._stepping and self._clipping_gain > 1:
             # Scaling the update instead would scale the weight decay too.
             gradients: list[Any] = [t.parameter.grad for t in self._stepping]
             torch._foreach_mul_(gradients, self.clipping.gain)
@@ -268,7 +299,8 @@ class Feedback:
     def _needs_gain(self, optimizer: torch.optim.Optimizer) -> bool:
         return self._uses_gain and optimizer_kinds.normalizes(optimizer)
 
-    def _begin_sample(self, optimizer: torch.optim.Optimizer, trained: list[Trained], rows: int, skips: bool) -> None:
+    def _begin_sample(self, sampled: Block, block: int, trained: list[Trained], skips: bool) -> None:
+        optimizer, rows = sampled
         parameters = [t.parameter for t in trained]
         groups = [optimizer.param_groups[t.group_index] for t in trained]
         measurement = Measurement(
@@ -280,9 +312,18 @@ class Feedback:
             by_update=[optimizer_kinds.orthogonalizes(optimizer, p) for p in parameters],
             run=self.controller.delays.run if self.controller else 0,
             reports_jumps=bool(self.bits),
+            has_momenta=self.second_moments.has_floors,
         )
         gradients = [None] * len(trained) if skips else effective_gradients(optimizer, trained)
-        self.measurements.before_update(measurement, parameters, gradients, rows)
+        momenta = self._momenta(optimizer, trained, block) if self.second_moments.has_floors else None
+        self.measurements.before_update(measurement, parameters, gradients, rows, momenta)
+
+    def _momenta(self, optimizer: torch.optim.Optimizer, trained: list[Trained], block: int) -> Momenta:
+        """Return Adam's momenta before this step."""
+        update = self._update_of(block)
+        tensors = [optimizer.state.get(t.parameter, {}).get("exp_avg") for t in trained]
+        betas = [float(group["betas"][0]) for group in optimizer.param_groups]
+        return Momenta(tensors, [1 - betas[t.group_index] ** max(1, update.steps_of(optimizer, t)) for t in trained])
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
@@ -313,7 +354,7 @@ class Feedback:
             if measurement.reports_jumps:
                 self.averages.receive(measurement.step, mean[-1])
                 mean = mean[:-1]
-            if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean):
+            if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean, measurement.has_momenta):
                 self._use(measurement, estimates)
         self.loss = None
         self._shrinkage = None
@@ -333,11 +374,11 @@ class Feedback:
         limit = min(MAX_GAP, 1 + step // STEPS_PER_GAP)
         self.state.due = step + 1 + int(hash64(np.array([step], np.uint64))[0]) % limit
 
-    def note_clipping(self, optimizer: torch.optim.Optimizer, norms: Tensor, limit: float) -> None:
-        """Note that the local replicas' gradients of this step had these norms, and were clipped to a limit."""
+    def note_clipping(self, optimizer: torch.optim.Optimizer, factors: Tensor) -> None:
+        """Note that clipping has multiplied the local replicas' gradients of this step by these factors."""
         if optimizer_kinds.is_linear(optimizer):
             # A gradient that has overflowed is skipped, not clipped.
-            self._shrinkage = torch.where(norms.isfinite() & (norms > limit), limit / norms, 1).mean()
+            self._shrinkage = factors.where(factors > 0, 1).mean()
 
     def _measure_clipping(self) -> Callable[[], float]:
         """Return a function that gives the mean factor by which this step's gradients were clipped."""
@@ -367,12 +408,12 @@ class Feedback:
         self.clipping.update(estimates.shrinkage, measurement.lengths @ estimates.gradients, steps, self.size)
         if measurement.epsilons:
             by_update = np.array(measurement.by_update)
-            squares = np.where(by_update[:, None], estimates.updates, estimates.gradients)
+            squares = np.where(by_update[:, None], estimates.updates, estimates.deviations)
             epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
-            self.gains.update(
-                measurement.positions, squares, epsilons, steps, self.size, self.second_moments.has_floors
-            )
+            self.gains.update(measurement.positions, squares, epsilons, steps, self.size, measurement.has_momenta)
         if self.controller:
+            if estimates.shrinkage < 1:
+                self.controller.require_precision()
             self.controller.observe(
                 measurement.level, estimates.excess, estimates.decrease, steps, measurement.run, estimates.loss
             )
@@ -398,9 +439,8 @@ class Feedback:
 
     def resize(self, size: int, means: BackgroundMeans, cycle: GroupCycle | None) -> None:
         """Go on with another number of replicas, which can form these groups; measurements begin anew."""
-        if cycle:
-            for controller in self._controllers:
-                controller.resize(cycle.sizes, cycle.nodes)
+        if cycle and self.controller:
+            self.controller.resize(cycle.sizes, cycle.nodes)
         self.size = size
         self._updates = {}
         # A rank has died, so the pending work of these two is dropped without waiting for it.
@@ -434,10 +474,8 @@ class Feedback:
             return
         self._updates = {}
         self.second_moments.load_state_dict(state.get("squares"))
-        if self._controllers:
+        if self.controller:
             self.averages.reset()
-            fitting = [controller for controller in self._controllers if controller.continues(state["controller"])]
-            self.controller = (fitting or self._controllers)[0]
             self.controller.load_state_dict(state["controller"])
             self._replace_averages()
             self.averages.load_state_dict(state)

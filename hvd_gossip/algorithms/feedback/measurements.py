@@ -21,7 +21,7 @@ from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Measurement", "Measurements", "lengths_of"]
+__all__ = ["Measurement", "Measurements", "Momenta", "lengths_of"]
 
 
 class Measurement(NamedTuple):
@@ -36,6 +36,7 @@ class Measurement(NamedTuple):
         by_update: whether each one's update has a fixed length, so that the gain follows from the updates.
         run: the number of delayed averages that preceded that step.
         reports_jumps: whether the last value is the report of the averages.
+        has_momenta: whether Adam's momenta were sampled too.
     """
 
     step: int
@@ -46,6 +47,14 @@ class Measurement(NamedTuple):
     by_update: list[bool]
     run: int = 0
     reports_jumps: bool = False
+    has_momenta: bool = False
+
+
+class Momenta(NamedTuple):
+    """The momentum of each parameter, or None before its first step, and the divisors that remove their bias."""
+
+    tensors: list[Tensor | None]
+    biases: list[float]
 
 
 class Sampling(NamedTuple):
@@ -57,6 +66,7 @@ class Sampling(NamedTuple):
         parameters: the sampled tensors.
         gradients: their sample.
         before: that of the parameters before the update.
+        momenta: that of the momenta, if it is needed.
     """
 
     measurement: Measurement
@@ -64,6 +74,7 @@ class Sampling(NamedTuple):
     parameters: list[Tensor]
     gradients: Tensor
     before: Tensor
+    momenta: list[Tensor]
 
 
 class Measurements:
@@ -122,24 +133,34 @@ class Measurements:
         self._before_average[block] = self._choose_sample(parameters, rows, step)(parameters)
 
     def before_update(
-        self, measurement: Measurement, parameters: list[Tensor], gradients: Sequence[Tensor | None], rows: int
+        self,
+        measurement: Measurement,
+        parameters: list[Tensor],
+        gradients: Sequence[Tensor | None],
+        rows: int,
+        momenta: Momenta | None = None,
     ) -> None:
         """Begin the sample of an optimizer."""
         take = self._choose_sample(parameters, rows, measurement.step)
-        self._sampling = Sampling(measurement, take, parameters, take(gradients), take(parameters))
+        further = []
+        if momenta:
+            sample = take(momenta.tensors)
+            biases = torch.from_numpy(statistics.sampler(measurement.lengths).spread(momenta.biases)).to(sample.dtype)
+            further.append(sample / accelerator.to_device(biases, sample.device))
+        self._sampling = Sampling(measurement, take, parameters, take(gradients), take(parameters), further)
 
     def after_update(self, block: int) -> None:
         """Complete the sample of an optimizer, if one has been begun."""
         if not self._sampling:
             return
-        self._measurement, take, parameters, gradients, before = self._sampling
+        self._measurement, take, parameters, gradients, before, momenta = self._sampling
         self._sampling = None
         updated = take(parameters)
         if (x := self._before_average.pop(block, None)) is not None:
             # The excess loss belongs to the point of the gradient, and the average is no part of the update.
             updated += subtract(x, before)
             before = x
-        self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated]))
+        self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated, *momenta]))
 
     def complete(self, blocks: int) -> Measurement | None:
         """Return the current measurement once so many optimizers have given their samples."""
@@ -164,13 +185,15 @@ class Measurements:
         # This copy comes last, because its arrival tells that the others have arrived too.
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(self._measurement.lengths)
-        traffic.bytes += 2 * (size - 1) * sampler.length * stacked.element_size() // size
+        length = sampler.length + stacked.shape[2] * self._measurement.has_momenta
+        traffic.bytes += 2 * (size - 1) * length * stacked.element_size() // size
         traffic.messages += (size - 1).bit_length()
 
         def contribution() -> np.ndarray:
-            g, x, updated = samples.values().numpy()
+            g, x, updated, *momenta = samples.values().numpy()
             values = sampler.contribution(g, x, updated, shrinkage())
-            return np.concatenate([values, *(number.values().numpy() for number in copies)])
+            sums = [sample.sum(axis=0, dtype=np.float64).astype(x.dtype) for sample in momenta]
+            return np.concatenate([values, *sums, *(number.values().numpy() for number in copies)])
 
         self.pending.append((self._measurement, self._means.start(contribution, samples.has_arrived)))
         self._samples = {}

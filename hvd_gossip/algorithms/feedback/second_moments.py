@@ -23,7 +23,6 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.controller import Controller, Plan
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
 from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.compression import few_bits
@@ -33,7 +32,7 @@ from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.kernels.segments import count_blocks, split_blocks
 from hvd_gossip.mixing.work import Work
 
-__all__ = ["SecondMoments"]
+__all__ = ["Floors", "SecondMoments", "real"]
 
 KEPT_PART = 0.25
 """The mean square is at least 1/n of the own square, so a second moment is never less than that, however the mean is
@@ -86,15 +85,34 @@ class Floors:
         limit: undoes the bias of a second moment. A larger squared momentum is due to an average, not to gradients.
     """
 
-    def __init__(self, block: Block, plan: Plan, gains: Sequence[float]) -> None:
+    def __init__(self, block: Block, gains: Sequence[float], steps: int, averaged: float) -> None:
         self._gains = gains
         # The momentum is free of noise only as far as it has been averaged.
-        self._max_factor = min(plan.groups.size / plan.period, MAX_FLOOR)
+        self._max_factor = min(averaged, MAX_FLOOR)
         betas = [group["betas"] for group in block.optimizer.param_groups]
-        steps = max(1, plan.groups.round)
+        steps = max(1, steps)
         # Without Adam's bias correction, the floor would miss the first steps, whose gradients have the least noise.
         self._bias = (1 - min(float(first) for first, _ in betas) ** steps) ** 2
         self.limit = self._bias / (1 - max(float(second) for _, second in betas) ** steps)
+
+    @classmethod
+    def build(
+        cls, block: Block, trained: Sequence[Trained], gains: Sequence[float], steps: int, averaged: float
+    ) -> Floors | None:
+        """Return the floors after some steps, or None if the optimizer has none.
+
+        Args:
+            block: the optimizer.
+            trained: its parameters.
+            gains: by position.
+            steps: the number of steps so far.
+            averaged: the number of replicas whose momenta an average mixes, per step.
+        """
+        # In bfloat16, the momentum also collects what is rounded away from the weights, in proportion to the root of
+        # the second moment. A floor would let both grow without limit.
+        is_narrow = any(member.parameter.dtype is torch.bfloat16 for member in trained)
+        has_momentum = optimizer_kinds.may_delay_second_moments(block.optimizer)
+        return cls(block, gains, steps, averaged) if has_momentum and not is_narrow else None
 
     def of(self, block: Block, member: Trained, gradients: Tensor) -> Floor | None:
         """Return the floor for a parameter's matrix of gradients, or None if it needs none."""
@@ -130,8 +148,9 @@ class SecondMoments:
         blocks: Sequence[Block],
         trained: Sequence[Sequence[Trained]],
         mixer: Mixer,
-        controller: Controller | None,
-        gains: Sequence[float],
+        floors: Floors | None,
+        nodes: tuple[int, ...],
+        delays: bool,
         skips: bool,
     ) -> None:
         """Before the optimizers' steps, average the squared gradients and put the mean in place of the own squares.
@@ -140,23 +159,16 @@ class SecondMoments:
             blocks: the optimizers.
             trained: the parameters of each optimizer, which are the same on all replicas.
             mixer: takes the mean.
-            controller: may leave the mean to `start_delayed`, and to `take_delayed` in the next step.
-            gains: by position.
+            floors: the least squares to send, or None.
+            nodes: the node of each replica, or nothing if each replica counts as a node.
+            delays: whether to leave the mean to `start_delayed` and `take_delayed`, if the optimizer allows it.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         values = [values_to_square(block, members, skips) for block, members in zip(blocks, trained, strict=True)]
-        if controller:
-            controller.note_squares()
-        delays = bool(controller and controller.plan.delays_squares)
         mean: Tensor | None = None
-        has_momentum = optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
-        # In bfloat16, the momentum also collects what is rounded away from the weights, in proportion to the root of
-        # the second moment. A floor would let both grow without limit.
-        needs_floors = has_momentum and all(member.parameter.dtype is not torch.bfloat16 for member in trained[0])
-        floors = Floors(blocks[0], controller.plan, gains) if controller and needs_floors else None
         self.has_floors = floors is not None
-        own = self._pack(blocks, trained, values, floors, controller.nodes if controller else ())
-        if delays and has_momentum:
+        own = self._pack(blocks, trained, values, floors, nodes)
+        if delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer):
             self.delayed = Delayed([t.position for t in trained[0]], own.vectors[0])
         else:
             (mean,) = mixer.start_packed(own).wait()

@@ -33,6 +33,7 @@ class Estimates(NamedTuple):
 
     Attributes:
         gradients: for each tensor, the mean square of g and that of mean g, per coordinate; `[tensors, 2]`.
+        deviations: the same for the difference of g from the mean momentum, or for g if that was not sampled.
         updates: the same for u.
         excess: `mean_i <g_i, x_i - mean x> / 2`, which is `mean_i f(x_i) - f(mean x)` for a quadratic loss f.
         decrease: `-<mean g, mean u>`, the decrease of the loss of the mean model to first order.
@@ -41,6 +42,7 @@ class Estimates(NamedTuple):
     """
 
     gradients: np.ndarray
+    deviations: np.ndarray
     updates: np.ndarray
     excess: float
     decrease: float
@@ -82,6 +84,10 @@ class Sampler:
         starts = (hash64(keys) % self._choices).astype(np.int64)
         return list(map(slice, starts.tolist(), (starts + self._spans).tolist(), self._strides))
 
+    def spread(self, numbers: Sequence[float]) -> np.ndarray:
+        """Return a number of each tensor, repeated for each of its samples."""
+        return np.repeat(numbers, self._counts)
+
     def contribution(self, g: np.ndarray, x: np.ndarray, updated: np.ndarray, shrinkage: float = 1.0) -> np.ndarray:
         """Return the sum of the vectors that some replicas contribute.
 
@@ -103,23 +109,30 @@ class Sampler:
             rows = np.concatenate([g, u, x, *squares, product, has_data, clipped], axis=1, dtype=x.dtype)
             return rows.sum(axis=0, dtype=np.float64).astype(x.dtype)
 
-    def estimates(self, mean: np.ndarray) -> Estimates | None:
+    def estimates(self, mean: np.ndarray, has_momenta: bool = False) -> Estimates | None:
         """Return the estimates from the mean contribution of all replicas, or None if that is not finite.
 
-        The magnitude of the loss may follow at the end of a contribution.
+        The sampled momenta may follow at the end of a contribution, and then the magnitude of the loss.
         """
         if not np.isfinite(mean).all():
             return None
         length = 3 * len(self._weights)
-        mean, losses = np.split(mean.astype(np.float64), [self.length])
+        ends = [self.length, self.length + has_momenta * len(self._weights)]
+        mean, momenta, losses = np.split(mean.astype(np.float64), ends)
         g, u, x = mean[:length].reshape(3, -1)
         g_squares, u_squares = mean[length:-3].reshape(2, -1)
         product, has_data, clipped = mean[-3:].tolist()
         shrinkage = max(1 - clipped, MIN_SHRINKAGE)
         # Clipped gradients, and replicas without a batch, would make changes of the loss look smaller than they are.
         unit = shrinkage * (has_data or 1.0)
+        gradients = deviations = self._mean_squares(g_squares, g)
+        if has_momenta:
+            # The variance between the replicas stays the same.
+            deviations = self._mean_squares(np.zeros_like(g_squares), g - momenta)
+            deviations[:, 0] = deviations[:, 1] + np.maximum(gradients[:, 0] - gradients[:, 1], 0)
         return Estimates(
-            gradients=self._mean_squares(g_squares, g),
+            gradients=gradients,
+            deviations=deviations,
             updates=self._mean_squares(u_squares, u),
             excess=float(product - g * x @ self._weights) / 2 / unit,
             decrease=-float(g * u @ self._weights) / unit,

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.method_choice import shown_name
+from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.dbench import runs as run_folders
 from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score

@@ -15,6 +15,7 @@ from torch import Tensor
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.balance.monitor import StepMonitor
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
@@ -92,7 +93,7 @@ class Engine(ABC):
         self._passes = runner.backward_passes
 
     @abstractmethod
-    def open(self, method: Algorithm) -> None:
+    def open(self, method: Method) -> None:
         """Run this method from now on."""
 
     @abstractmethod
@@ -134,10 +135,6 @@ class Engine(ABC):
     @abstractmethod
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load these entries. A rank may call this alone."""
-
-    @abstractmethod
-    def describe(self) -> str:
-        """Return the start-up line."""
 
     @property
     def traffic(self) -> Traffic:
@@ -206,6 +203,9 @@ class Engine(ABC):
 
     def continue_from_mean(self) -> None:
         """Continue with the mean of all replicas and the state of one of them."""
+
+    def load_feedback(self, state: Mapping[str, Any]) -> None:
+        """Load only the entry of the feedback loop, which a new method has brought along."""
 
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         """Load only the entries that belong to the parameters of one rank."""

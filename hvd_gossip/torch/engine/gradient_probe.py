@@ -1,91 +1,100 @@
-"""The loss of a step, and the norm of its gradient before the script clips it. The gain of gossip depends on them."""
+"""The loss of a step, and the calls with which the script has clipped its gradient. Gossip and the gain need them."""
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.local_update import whole_of
-from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
-from hvd_gossip.torch.engine.trained_parameters import parameters_of
-from hvd_gossip.utils.torch_internals import backward_loss, call_before_clipping, version_of
+from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
+from hvd_gossip.torch.engine.non_finite import loss_scale
+from hvd_gossip.torch.engine.parameters import OptimizerParameters
+from hvd_gossip.utils.torch_internals import backward_loss, call_before_clipping
 
-__all__ = ["GradientProbe"]
+__all__ = ["Clip", "GradientProbe"]
 
 _watching: weakref.WeakSet[GradientProbe] = weakref.WeakSet()
 
 
+class Clip(NamedTuple):
+    """A call of `clip_grad_norm_`.
+
+    Attributes:
+        ids: the ids of the optimizer's trained parameters that it was given.
+        norm: the norm of this replica's gradient before the call.
+        limit: the largest norm.
+    """
+
+    ids: set[int]
+    norm: Tensor
+    limit: float | Tensor
+
+
 class GradientProbe:
-    """Measures the backward passes of one replica, without other replicas.
+    """Watches the backward passes and the clipping of one replica, without other replicas.
+
+    Args:
+        parameters: those of the optimizer.
+        passes: its backward passes.
 
     Attributes:
         loss: the magnitude of the loss of the next step, or None.
-        norm_before: the norm of its gradient before clipping, or None.
+        clips: the calls that have clipped the complete gradient of the next step. No two share a parameter.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, parameters: OptimizerParameters, passes: BackwardPasses) -> None:
         self.loss: Tensor | None = None
-        self.norm_before: Tensor | None = None
-        self._is_norm_scaled = True
-        self._gradient_marks: list[tuple[int, int]] = []
-        self._measured_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
+        self.clips: list[Clip] = []
+        self._parameters = parameters
+        self._passes = passes
 
-    def after_backward(self, optimizer: torch.optim.Optimizer, takes_loss: bool) -> None:
-        """Take the loss, or the norm of the gradient before the script can clip it, as the optimizer needs."""
-        if takes_loss and optimizer_kinds.normalizes(optimizer) and (loss := backward_loss()) is not None:
+    def take_loss(self, optimizer: torch.optim.Optimizer) -> None:
+        """Take the loss of the backward pass that is ending, if the optimizer needs it."""
+        if optimizer_kinds.normalizes(optimizer) and (loss := backward_loss()) is not None:
             # Accumulated gradients belong to the sum of their losses.
             magnitude = loss.detach().abs().float()
             self.loss = magnitude if self.loss is None else self.loss + magnitude.to(self.loss.device)
-        if optimizer_kinds.is_linear(optimizer):
-            self.norm_before = self.gradient_norm(optimizer)
-            self._is_norm_scaled = True
-            self._gradient_marks = marks_of(gradients_of(optimizer))
-            self._measured_optimizer = weakref.ref(optimizer)
-            _watching.add(self)
-            call_before_clipping(announce_clipping)
-
-    def before_clipping(self, parameters: Sequence[Tensor]) -> None:
-        """Take that norm again if the script has changed the gradients, for example divided them by a token count."""
-        optimizer = self._measured_optimizer() if self._measured_optimizer else None
-        if optimizer is None or self.norm_before is None or not self._gradient_marks:
-            return
-        own = {id(whole_of(parameter)) for parameter in parameters_of(optimizer)}
-        if own.isdisjoint(map(id, parameters)):
-            return
-        if marks_of(gradients_of(optimizer)) != self._gradient_marks:
-            self.norm_before = self.gradient_norm(optimizer)
-            # A script unscales its gradients before it clips them.
-            self._is_norm_scaled = False
-        # A script that clips its layers one by one changes the gradients with each call.
-        self._gradient_marks = []
-
-    @torch.no_grad()
-    def gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
-        """Return the norm of an optimizer's gradients on their device, or None if it has none or sparse ones."""
-        gradients = gradients_of(optimizer)
-        if not gradients or any(gradient.is_sparse for gradient in gradients):
-            return None
-        return torch.nn.utils.get_total_norm(gradients)
 
     def unscale(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the factor of a GradScaler out of the loss and out of that norm."""
+        """Take the factor of a GradScaler out of the loss."""
         if self.loss is not None:
             scale = loss_scale(optimizer)
             self.loss = None if scale is None else self.loss / scale.to(self.loss.device)
-        if self.norm_before is not None and self._is_norm_scaled:
-            scale = loss_scale(optimizer)
-            self.norm_before = None if scale is None else self.norm_before / scale.to(self.norm_before.device)
+
+    def watch_clipping(self) -> None:
+        """Record the script's clipping from now on."""
+        _watching.add(self)
+        call_before_clipping(announce_clipping)
+
+    def before_clipping(self, parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> None:
+        """Record a call, unless it belongs to single samples or repeats an earlier one."""
+        if self._passes.are_incomplete and self._passes.stage is Stage.OWN:
+            return
+        given = set(map(id, parameters))
+        ids = {id(parameter) for parameter in self.clipped_together() if id(whole_of(parameter)) in given}
+        if ids and all(ids.isdisjoint(clip.ids) for clip in self.clips):
+            self.clips.append(Clip(ids, norm, limit))
+
+    def clipped_together(self) -> Sequence[Tensor]:
+        """Return the parameters whose gradients all replicas can clip by a common factor."""
+        return self._parameters.tensors
+
+    def add_shards(self, values: Tensor) -> None:
+        """Sum some values in place over the ranks that hold this replica."""
+
+    def whole_norm(self, clip: Clip) -> Tensor:
+        """Return the norm of a call as a plain tensor."""
+        return clip.norm
 
 
-def announce_clipping(parameters: Sequence[Tensor], limit: object) -> None:
-    for probe in list(_watching):
-        probe.before_clipping(parameters)
-
-
-def marks_of(gradients: Sequence[Tensor]) -> list[tuple[int, int]]:
-    """Return numbers that change when a script scales all gradients, in place or not."""
-    return [(id(gradient), version_of(gradient)) for gradient in gradients[:1]]
+def announce_clipping(parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> None:
+    # An infinite limit is a common way to read the norm.
+    if isinstance(limit, Tensor) or limit < math.inf:
+        for probe in list(_watching):
+            probe.before_clipping(parameters, limit, norm)

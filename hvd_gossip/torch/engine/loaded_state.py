@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm
-from hvd_gossip.algorithms.method_choice import shown_name
+from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.algorithms.state import pack_state
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.mixing.base import Buffers, copies

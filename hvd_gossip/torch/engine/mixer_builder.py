@@ -9,21 +9,12 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
-from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import Options, runs_in_background, why_mpi_only
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.method_choice import (
-    GOSSIP,
-    PRECEDENCE,
-    build_default,
-    choose_default,
-    method_to_continue,
-    needs_exact_means,
-)
-from hvd_gossip.algorithms.notices import warn_of_drift
+from hvd_gossip.algorithms.notices import check_drift
+from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
@@ -32,7 +23,6 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
-from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.group_size import check_group_size
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import TransportChoice
@@ -41,13 +31,8 @@ from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
-from hvd_gossip.mean_gradients.exchange import Compression
-from hvd_gossip.mixing.dtypes import INT4
-from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["MixerBuilder"]
-
-logger = get_logger(__name__)
 
 
 class AutomaticGraph:
@@ -57,81 +42,41 @@ class AutomaticGraph:
         ranks: the world.
         method: the algorithm.
         has_groups: whether the graph connects groups of ranks.
-        default: the default if no algorithm was named either, so that the optimizer or a loaded state decides on it.
+        may_switch: whether a loaded state can still replace the algorithm by D-PSGD.
 
     Attributes:
-        is_open: whether `settle` has to be called before the next step.
-        continued: the default's method once a loaded state or the first step has determined it, and None until then.
+        name: the spec string.
     """
 
-    def __init__(self, ranks: World, method: Algorithm, has_groups: bool, default: str | None) -> None:
+    def __init__(self, ranks: World, method: Algorithm, has_groups: bool, may_switch: bool) -> None:
         self._ranks = ranks
         self._size = ranks.size
-        self._default = default
-        self.continued: str | None = None
-        self._is_adaptive = method.chooses_groups
-        self._uses_graph = bool(default) or uses_graph(method)
-        self._name = automatic_graph(DPSGD() if self._is_adaptive else method, ranks.nodes(), has_groups)
+        self.name = automatic_graph(
+            DPSGD() if may_switch or method.chooses_groups else method, ranks.nodes(), has_groups
+        )
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
-        self._is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
-        self._is_fixed |= self._is_adaptive and not default
-        self.is_open = self._needs_meeting = bool(default) or (self._name != DENSE and not self._is_fixed)
-
-    @property
-    def name(self) -> str:
-        """The spec string, or "auto" while the algorithm chooses the groups."""
-        return AUTO if self._is_adaptive else self._name
+        is_fixed = method.capabilities.streams or method.asynchronous or method.centralized or method.chooses_groups
+        self._is_fixed = is_fixed and not may_switch
+        self._needs_meeting = self.name != DENSE and not self._is_fixed
 
     def state_dict(self) -> dict[str, Any]:
         """Return what an optimizer's state has to hold."""
-        return {} if self._is_fixed else {"graph": {"name": self._name, "size": self._size}}
+        return {} if self._is_fixed else {"graph": {"name": self.name, "size": self._size}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Take the graph of a state of as many ranks; one that names none has had the default of earlier releases."""
+        """Take the graph of a state of as many ranks. After a state without one, the graph is a static one."""
         if not state or self._is_fixed:
             return
-        before = self.name
         saved = state.get("graph", {"name": DENSE, "size": self._size})
         if saved["size"] == self._size:
-            self._name = saved["name"]
-        if self._default:
-            self._continue_with(method_to_continue(self._default, state))
-        self.is_open |= self.name != before
+            self.name = saved["name"]
 
-    def _continue_with(self, method: str | None) -> None:
-        self.continued = method
-        self._is_adaptive = method != DPSGD.name
-
-    def _agree_on_method(self, default: str, optimizer: torch.optim.Optimizer) -> None:
-        """Settle the default's method. If only some ranks have loaded a state that gossips, all ranks continue it.
-
-        Raises:
-            ValueError: on every rank, if no state decides and only some ranks would gossip.
-        """
-        own = (choose_default(default, optimizer, self.continued), self.continued)
-        methods, continued = zip(*self._ranks.allgather(own), strict=True)
-        gossips = [method == AdaptiveGroups.name for method in methods]
-        if not any(continued) and len(set(gossips)) > 1:
-            raise collective_error(
-                f"The default algorithm would gossip on rank {gossips.index(True)}, but average gradients on rank "
-                f"{gossips.index(False)}. Use the same optimizer and the same normalizes_gradients on all ranks."
-            )
-        self._continue_with(min(methods, key=PRECEDENCE.index))
-
-    def settle(self, step_count: int, optimizer: torch.optim.Optimizer) -> str:
-        """Return the graph of the next steps; before the first one, ranks compare what they have loaded."""
-        if self._needs_meeting:
-            loaded = self._ranks.allgather((self._is_adaptive, self._name, step_count))
-            if self._default:
-                self._agree_on_method(self._default, optimizer)
-            # A graph that never changes lets ranks count their steps differently.
-            if len(set(loaded)) > 1:
-                self._name = DENSE
-            nodes = len(set(self._ranks.nodes()))
-            if self._ranks.rank == 0 and nodes > 1 and self._uses_graph and not self._is_adaptive:
-                logger.info("graph auto is %s on %d nodes", self._name, nodes)
-        self.is_open = self._needs_meeting = False
-        return self.name
+    def settle(self, step_count: int) -> None:
+        """Before the first step, let the ranks compare what they have loaded."""
+        # A graph that never changes lets ranks count their steps differently.
+        if self._needs_meeting and len(set(self._ranks.allgather((self.name, step_count)))) > 1:
+            self.name = DENSE
+        self._needs_meeting = False
 
 
 def choice_of(ranks: World, method: Algorithm, transport: str, allreduce_backend: str) -> TransportChoice:
@@ -149,19 +94,20 @@ class MixerBuilder:
 
     Args:
         ranks: the world.
-        method: the algorithm.
+        algorithm: the algorithm of the first step.
         graph: of ranks, or of groups of them.
         allreduce_backend: what carries an allreduce.
         compression: the dtype that exchanged values are rounded to, or None.
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
         transport: one of `TRANSPORTS`.
-        default: as in `Choice`. With one, `method_for` tells which method takes the place of this one.
-        chooses_compression: whether the user has named neither an algorithm nor a compression.
+        may_switch: whether the optimizer, a loaded state or `set_graph` can still replace the algorithm.
         momentum: that of the optimizer, for warnings about the graph.
 
     Attributes:
+        algorithm: the algorithm that mixers are built for now.
         graph: the graph that mixers are built for now.
+        compression: as passed.
         transport: what that has become, for the parameters that it has last been told.
         has_background: whether the mixer can run averages in the background.
         overlaps: whether hooks of the model start these averages, and wait for them.
@@ -175,31 +121,28 @@ class MixerBuilder:
     def __init__(
         self,
         ranks: World,
-        method: Algorithm,
+        algorithm: Algorithm,
         graph: str | Topology | Schedule,
         allreduce_backend: str,
         compression: torch.dtype | None,
         group_size: int | str | None,
         overlap: bool = False,
         transport: str = "auto",
-        default: str | None = None,
-        chooses_compression: bool = False,
+        may_switch: bool = False,
         momentum: float = 0.0,
     ) -> None:
-        self.default = default
-        self.chooses_compression = chooses_compression
-        self._graph_method = DPSGD() if default else method
+        self._may_switch = may_switch
         self._ranks = ranks
-        self.method = method
+        self.algorithm = algorithm
         self._momentum = momentum
         self._has_groups = group_size is not None
         self._allreduce_backend = allreduce_backend
-        self._compression = compression
+        self.compression = compression
         options = Options(overlap=overlap, on_failure=ranks.recovery is not None)
-        self.has_background = ranks.size > 1 and runs_in_background(method, options)
+        self.has_background = ranks.size > 1 and runs_in_background(algorithm, options)
         self.overlaps = overlap and self.has_background
         self.has_changed_graph = False
-        self.transport = choice_of(ranks, method, transport, allreduce_backend)
+        self.transport = choice_of(ranks, algorithm, transport, allreduce_backend)
         self._choose(graph)
         self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
 
@@ -207,8 +150,14 @@ class MixerBuilder:
         """Build mixers of this graph from now on."""
         self.automatic = None
         if is_auto(graph):
-            self.automatic = AutomaticGraph(self._ranks, self.method, self._has_groups, self.default)
-        self.graph = self.automatic.name if self.automatic else graph
+            self.automatic = AutomaticGraph(self._ranks, self.algorithm, self._has_groups, self._may_switch)
+        self.graph = self._automatic_name() if self.automatic else graph
+
+    def _automatic_name(self) -> str:
+        """Return the spec string of the automatic graph, or "auto" while the algorithm may choose the groups."""
+        assert self.automatic
+        is_adaptive = self.algorithm.chooses_groups or (self._may_switch and self.algorithm.centralized)
+        return AUTO if is_adaptive else self.automatic.name
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
         """Return the ranks that graph and groups are meant for, which may have died since, and the size of groups."""
@@ -221,15 +170,15 @@ class MixerBuilder:
         members = ranks.recovery.numbers if ranks.recovery else list(range(ranks.size))
         return members, 1 if group_size is None else check_group_size(ranks, group_size)
 
-    def build(self, has_first_graph: bool = False) -> RankMixer:
-        """Build the mixer of the ranks that are left, with the current graph or with the one that fits `method`.
+    def build(self) -> RankMixer:
+        """Build the mixer of the ranks that are left, with the current graph.
 
         Raises:
             ValueError: on every rank, when the graph does not fit the algorithm or the number of ranks.
         """
-        if self.method.asynchronous:
+        if self.algorithm.asynchronous:
             return self._build_pairwise()
-        return self._surviving(self._build_synchronous(AUTO if has_first_graph and self.default else self.graph))
+        return self._surviving(self._build_synchronous(self.graph))
 
     def build_for_mean(self) -> RankMixer:
         """Build a plain allreduce, which needs no communicator of its own. It averages the losses of closures."""
@@ -246,66 +195,54 @@ class MixerBuilder:
         return self._prepare(self.graph)[0]
 
     def _build_synchronous(self, requested: str | Topology | Schedule) -> RankMixer:
-        if self.method.centralized:
-            return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression, self.transport)
+        if self.algorithm.centralized:
+            return AllreduceMixer(self._ranks, self._allreduce_backend, self.compression, self.transport)
         graph, groups = self._prepare(requested)
-        if self.method.capabilities.streams:
+        if self.algorithm.capabilities.streams:
             return StreamingMixer(self._ranks, graph)
         sizes = groups if max(groups) > 1 else None
         return NeighborMixer(
-            self._ranks, graph, self._compression, choice=self.transport, groups=sizes, overlap=self.has_background
+            self._ranks, graph, self.compression, choice=self.transport, groups=sizes, overlap=self.has_background
         )
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self.graph)
-        options = self.method.pairing(graph)._asdict() | {"compression": self._compression}
+        options = self.algorithm.pairing(graph)._asdict() | {"compression": self.compression}
         if self._group_size == 1:
             return PairwiseMixer(self._ranks, graph, **options)
         return SuperLearnerMixer(self._ranks, graph, groups, **options)
 
-    def set_graph(self, graph: str | Topology | Schedule, use: Callable[[Schedule], None]) -> None:
-        """Hand the schedule of another graph to `use`, and build mixers of that graph from now on.
+    def set_graph(
+        self, graph: str | Topology | Schedule, algorithm: Algorithm, use: Callable[[Schedule], None]
+    ) -> None:
+        """Hand the schedule of another graph to `use`, and build mixers of that graph and algorithm from now on.
 
         Raises:
             ValueError: on every rank, as for `build`, or when the algorithm has no graph.
         """
-        if self.method.centralized:
-            raise ValueError(f"set_graph cannot be used with algorithm {self.method.name!r}, which has no graph.")
-        before = self.automatic, self.graph, self.default
-        # A script that chooses graphs gossips, also once it has returned to "auto".
-        self.default = self.default and GOSSIP
+        if algorithm.centralized and not self._may_switch:
+            name = shown_name(algorithm.name)
+            raise ValueError(f"set_graph cannot be used with algorithm {name!r}, which has no graph.")
+        before = self.automatic, self.graph, self.algorithm
+        self.algorithm = algorithm
         self._choose(graph)
         try:
             self._ranks.attempt(lambda: use(self.schedule()))
         except ValueError:
-            self.automatic, self.graph, self.default = before
+            self.automatic, self.graph, self.algorithm = before
             raise
         self.has_changed_graph = True
 
-    def method_for(self, optimizer: torch.optim.Optimizer) -> Algorithm:
-        """Return the algorithm of the next step."""
-        if not self.default:
-            return self.method
-        if self.automatic:
-            continued = self.automatic.continued
-        else:
-            continued = AdaptiveGroups.name if isinstance(self.graph, GroupCycle) else DPSGD.name
-        return build_default(choose_default(self.default, optimizer, continued), self._compression, self.method)
+    def state_dict(self) -> dict[str, Any]:
+        """Return the entry of the runner's state that names the automatic graph."""
+        return self.automatic.state_dict() if self.automatic else {}
 
-    def state_dict(self, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-        """Return the entries of the runner's state that name the method and the graph."""
-        graph = self.automatic.state_dict() if self.automatic else {}
-        return {"method": self.method_for(optimizer).name, **graph}
-
-    def gradient_compression(self, method: MeanGradients, optimizer: torch.optim.Optimizer) -> Compression:
-        """Return the format in which a method averages gradients."""
-        if needs_exact_means(optimizer):
-            return None if method.compression is INT4 else method.compression
-        return "auto" if self.chooses_compression and not isinstance(method, Fallback) else method.compression
-
-    def settle(self, step_count: int, optimizer: torch.optim.Optimizer, use: Callable[[Schedule], None]) -> None:
+    def settle(self, step_count: int, use: Callable[[Schedule], None]) -> None:
         """Before a step, hand to `use` the graph that loaded states ask for, if that is another one than so far."""
-        if self.automatic and (name := self.automatic.settle(step_count, optimizer)) != self.graph:
+        if not self.automatic:
+            return
+        self.automatic.settle(step_count)
+        if (name := self._automatic_name()) != self.graph:
             self._ranks.attempt(lambda: use(self._prepare(name)[0]))
             self.graph = name
             self.has_changed_graph = True
@@ -318,8 +255,8 @@ class MixerBuilder:
         left, groups = self._remaining(graph)
 
         def prepare() -> Schedule:
-            prepared = prepare_schedule(self._graph_method, left, len(groups))
-            warn_of_drift(self._graph_method, prepared, self._momentum)
+            prepared = prepare_schedule(self.algorithm, left, len(groups))
+            check_drift(self.algorithm, prepared, self._momentum)
             return prepared
 
         return ranks.run_collectively(lambda: ranks.warn_on_rank_0(prepare)), groups
@@ -331,5 +268,5 @@ class MixerBuilder:
         if ranks.recovery is None or ranks.size == len(self._members):
             return graph, [self._group_size] * count
         left = remaining_groups([self._members.index(number) for number in ranks.recovery.numbers], self._group_size)
-        resize = partial(resized, survivors=list(left), check=self._graph_method.prepare)
+        resize = partial(resized, survivors=list(left), check=self.algorithm.prepare)
         return ranks.warn_on_rank_0(lambda: resize(schedule(graph, count))), list(left.values())

@@ -11,9 +11,12 @@ import torch
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
+from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.algorithms.compatibility import is_named
+from hvd_gossip.algorithms.feedback.optimizer_kinds import is_linear
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.notices import warn_of_short_steps, warn_of_unused_options
-from hvd_gossip.algorithms.runner import needs_feedback_loop
+from hvd_gossip.algorithms.method_choice import Method
+from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
 from hvd_gossip.comm.collectives.joined_steps import (
@@ -28,12 +31,14 @@ from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
 from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.tentative import copy_gradients
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
+from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
@@ -59,14 +64,16 @@ class OptimizerRunner:
 
     Args:
         optimizer: the optimizer whose parameters are trained. Its own update is passed to `step`.
-        mixers: knows the method and the graph.
+        choice: decides on the method.
+        mixers: knows the graph.
         resources: owns the communicators of the engines.
         names: the parameters' names by id.
         scale: the factor of exchanged gradients, which is n for a sum and otherwise 1.
         passes: the number of backward passes before a step.
 
     Attributes:
-        requested_algorithm: the method of the next step.
+        method: the description of the next step's method.
+        requested_algorithm: its algorithm.
         algorithm: the same, except that a single replica takes plain steps.
         engine: takes the steps. After loading, it may belong to another method until the next step begins.
         monitor: compares the times of the ranks' steps.
@@ -92,6 +99,7 @@ class OptimizerRunner:
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
+        choice: Choice,
         mixers: MixerBuilder,
         resources: Resources,
         names: Mapping[int, str],
@@ -116,14 +124,16 @@ class OptimizerRunner:
         self._engines: dict[type[Engine], Engine] = {}
         self.parameters = OptimizerParameters(optimizer, names, self._world)
         self.backward_passes = BackwardPasses(passes, self)
-        method = mixers.method_for(optimizer)
-        self._set_method(method)
+        self._choice = choice
+        self._is_settled = False
+        self._awaits_agreement = choice.request.is_open
+        self._set_method(choice.method(self.user_optimizer))
         self.reports_payoff = True
-        self.names_method = isinstance(self.algorithm, MeanGradients) or needs_feedback_loop(self.algorithm)
+        self.names_method = self._world.size > 1
         self.select_parameters()
         self.engine = self._open_engine()
         self._engines[type(self.engine)] = self.engine
-        self._running = method
+        self._running = self.method
         self.awaits_first_step = self.engine.needs_all_ranks
         watch_blocking_calls(self._joining_ranks)
         self.monitor = StepMonitor(self._obstacle_to_balancing())
@@ -158,7 +168,7 @@ class OptimizerRunner:
             with Blocked():
                 result = self._take_step(partial(timer.compute, update), closure)
                 first = next(iter(self.parameters.tensors), None)
-                self.monitor.end_step(first, not self.is_idle, self.algorithm.centralized)
+                self.monitor.end_step(first, not self.is_idle, self.algorithm.centralized, self.method.shares_clipping)
         return loss if closure is None else result
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
@@ -166,6 +176,7 @@ class OptimizerRunner:
             self.begin_step()
             result = self.engine.step(update, closure)
             self._has_begun_step = False
+            self.gradient_probe.clips = []
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
         return result
@@ -178,9 +189,8 @@ class OptimizerRunner:
         self._has_begun_step = True
         self.before_step(self.user_optimizer)
         self.engine.finish()
-        if self.mixers.automatic and self.mixers.automatic.is_open:
-            self.mixers.settle(self.step_count, self.optimizer, self.engine.set_schedule)
-            self._choose_method()
+        if not self._is_settled:
+            self._settle()
         self._follow_method()
         self._loaded = None
         if self.awaits_first_step:
@@ -230,10 +240,12 @@ class OptimizerRunner:
         if self.step_count == 0:
             # The script may have set `normalizes_gradients` since it wrapped the optimizer.
             self._choose_method()
-        if self._running is self.requested_algorithm:
+        # Clipping between two passes belongs to a part of the gradient.
+        self.gradient_probe.clips = []
+        if self._running == self.method:
             self.engine.after_backward()
         elif self.algorithm.chooses_groups:
-            self.gradient_probe.after_backward(self.optimizer, takes_loss=True)
+            self.gradient_probe.take_loss(self.optimizer)
 
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:
         """Do what comes before this rank's gradients are used, or are exchanged and enter an algorithm's state."""
@@ -265,6 +277,7 @@ class OptimizerRunner:
     def discard_gradients(self) -> None:
         """Note that the script resets the gradients."""
         self.backward_passes.discard()
+        self.gradient_probe.clips = []
         self.engine.discard()
 
     # Ranks without data
@@ -318,36 +331,49 @@ class OptimizerRunner:
 
     def set_graph(self, graph: str | Topology | Schedule) -> None:
         """Average on another graph from the next step on, on all ranks together."""
-
-        def use(schedule: Schedule) -> None:
-            self.engine.set_schedule(schedule)
-            self._choose_method()
-
         self._world.check_in_use()
+        choice = self._choice.with_graph(graph)
+        method = choice.method(self.user_optimizer)
+        self._check_switch(method)
         self.engine.cancel_pending()
-        self.mixers.set_graph(graph, use)
+        self.mixers.set_graph(graph, method.algorithm, self.engine.set_schedule)
+        self._choice = choice
+        self._is_settled = False
+        self._awaits_agreement = choice.request.is_open and not is_named(graph)
+        self._choose_method()
         self.graph_progress.follow(graph)
         self._follow_method()
 
+    def _settle(self) -> None:
+        """Before the first step, or the first after loading, fix the method and the automatic graph on all ranks."""
+        if self._awaits_agreement:
+            self._choice = self._choice.agreed(self._world, self.user_optimizer)
+            self._awaits_agreement = False
+        self._choose_method()
+        self.mixers.settle(self.step_count, self.engine.set_schedule)
+        self._is_settled = True
+
     def _choose_method(self) -> None:
         """Record the method that the graph, a loaded state or the optimizer needs. A rank may call this alone."""
-        method = self.mixers.method_for(self.optimizer)
-        if method.name == self.requested_algorithm.name:
-            return
-        if self.requested_algorithm.centralized and not method.centralized:
-            self.check_gossip(method)
-        self._set_method(method)
-        self.names_method = self._world.size > 1
-        if self._world.rank == 0:
-            warn_of_short_steps(method, self.optimizer, self._world.size)
-            warn_of_unused_options(self.mixers.method, method)
+        method = self._choice.method(self.user_optimizer)
+        if method != self.method:
+            self._check_switch(method)
+            self._set_method(method)
+            self.names_method = self._world.size > 1
 
-    def _set_method(self, method: Algorithm) -> None:
-        self.requested_algorithm = method
-        self.algorithm = method if self._world.size > 1 else Solo()
-        self.parameters.set_averaged(self._world.size > 1 and not method.centralized)
+    def _check_switch(self, method: Method) -> None:
+        if self.requested_algorithm.centralized and not method.algorithm.centralized:
+            self.check_gossip(method.algorithm)
+
+    def _set_method(self, method: Method) -> None:
+        self.method = method
+        algorithm = self.mixers.algorithm = self.requested_algorithm = method.algorithm
+        self.algorithm = algorithm if self._world.size > 1 else Solo()
+        self.parameters.set_averaged(self._world.size > 1 and not algorithm.centralized)
         self.backward_passes.follow(self.algorithm)
-        self._engine_class = self._engine_class_for(method)
+        self._engine_class = self._engine_class_for(algorithm)
+        if self.algorithm.uses_gain and is_linear(self.optimizer):
+            self.gradient_probe.watch_clipping()
 
     def _engine_class_for(self, method: Algorithm) -> type[Engine]:
         if isinstance(method, MeanGradients):
@@ -360,14 +386,16 @@ class OptimizerRunner:
 
     def _follow_method(self) -> None:
         """Let an engine run the recorded method, on all ranks together."""
-        if self._running is self.requested_algorithm:
+        if self._running == self.method:
             return
         is_new = self._awaits_engine
         self.engine = self._world.attempt(partial(self._open_engine, self.engine if is_new else None))
         self._engines[type(self.engine)] = self.engine
-        self._running = self.requested_algorithm
+        self._running = self.method
         if is_new and self._loaded is not None:
             self.engine.load_state_dict(self._loaded)
+        elif self._loaded is not None:
+            self.engine.load_feedback(self._loaded)
 
     @torch.no_grad()
     def _open_engine(self, old: Engine | None = None) -> Engine:
@@ -375,13 +403,28 @@ class OptimizerRunner:
             old.close()
         # A closed engine is used again, since its communicators last as long as the optimizer.
         engine = self._engines.get(self._engine_class) or self._engine_class(weakref.proxy(self))
-        engine.open(self.requested_algorithm)
+        engine.open(self.method)
         return engine
+
+    def describe(self) -> str:
+        """Return the start-up line."""
+        graph = self.engine.mixer.schedule.name if uses_graph(self.algorithm) else None
+        text = describe_method(self.method, self.user_optimizer, graph, self._world.spans_nodes)
+        request = self._choice.request
+        if (
+            request.is_open
+            and self.algorithm.chooses_groups
+            and request.spans_nodes
+            and not is_auto(request.compression)
+        ):
+            # Horovod's examples pass `Compression.none`.
+            text += "; without the argument compression, it would send fewer bits between nodes"
+        return text
 
     def name_method(self) -> None:
         """Print the start-up line if it is due."""
         if self.names_method and self._world.rank == 0:
-            logger.info(self.engine.describe())
+            logger.info(self.describe())
         self.names_method = False
 
     # Checkpoints
@@ -389,12 +432,12 @@ class OptimizerRunner:
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
         """Return what is saved besides the optimizer's state and the parameters, which may be the replicas' mean."""
         state = self.engine.state_dict()
-        if self._awaits_engine and self._loaded:
+        if self._running != self.method and self._loaded:
             state = {"algorithm": None, **self._loaded}
-        state |= {"step_count": self.step_count, "epoch": self.epoch}
-        state |= (
-            self.mixers.state_dict(self.optimizer) | self.parameters.state_dict() | self.graph_progress.state_dict()
-        )
+        # The script may have set `normalizes_gradients` since the method was chosen.
+        method = self._choice.method(self.user_optimizer).algorithm.name
+        state |= {"step_count": self.step_count, "epoch": self.epoch, "method": method}
+        state |= self.mixers.state_dict() | self.parameters.state_dict() | self.graph_progress.state_dict()
         return mark_as_mean(state) if is_of_mean else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -405,6 +448,8 @@ class OptimizerRunner:
         self.skipped_steps = 0
         if self.mixers.automatic:
             self.mixers.automatic.load_state_dict(state)
+            self._choice = self._choice.with_state(upgrade_counters(state))
+            self._is_settled = False
             self._choose_method()
         self.parameters.load_state_dict(state)
         self.graph_progress.load_state_dict(state)
@@ -434,8 +479,8 @@ class OptimizerRunner:
 
     @cached_property
     def gradient_probe(self) -> GradientProbe:
-        """What gossip measures in backward passes, of which the first may come before its engine exists."""
-        return GradientProbe()
+        """Watches the backward passes, of which the first may come before the method's engine exists."""
+        return GradientProbe(self.parameters, self.backward_passes)
 
     @property
     def traffic(self) -> Traffic:

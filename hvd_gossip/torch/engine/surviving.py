@@ -80,7 +80,7 @@ class SurvivingRunner(OptimizerRunner):
         """Continue with the ranks that are left, which all call this."""
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
-        if self._running.centralized:
+        if self._running.algorithm.centralized:
             copy_replica(self._world, self.optimizer, self.parameters.tensors, steps.index(max(steps)))
         traffic = self.traffic
         # The communicators of a closed engine still contain the dead rank.

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
-from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.measurements import Measurements
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
@@ -23,7 +22,8 @@ from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.torch.engine.base import Engine
-from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.chosen_method import Choice
+from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
@@ -97,21 +97,22 @@ class ShardedFeedback(RankFeedback):
 
 
 class ShardedProbe(GradientProbe):
-    """Takes the norm over all shards of a replica."""
+    """Lets all shards of a replica clip by the same factor."""
 
-    def __init__(self, sharding: Sharding) -> None:
-        super().__init__()
+    def __init__(self, sharding: Sharding, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self._sharding = sharding
 
-    @torch.no_grad()
-    def gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
-        parameters = [p for p in parameters_of(optimizer) if isinstance(p, Shard)]
-        gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
-        if not gradients:
-            return None
-        square = torch.nn.utils.get_total_norm(gradients).float().square()
-        dist.all_reduce(square, group=self._sharding.mesh.get_group())
-        return square.sqrt()
+    def clipped_together(self) -> Sequence[Tensor]:
+        # The gradients of plain parameters still differ within a replica when the script clips them.
+        return [parameter for parameter in super().clipped_together() if isinstance(parameter, Shard)]
+
+    def add_shards(self, values: Tensor) -> None:
+        dist.all_reduce(values, group=self._sharding.mesh.get_group())
+
+    def whole_norm(self, clip: Clip) -> Tensor:
+        norm: Any = clip.norm
+        return norm.full_tensor() if hasattr(norm, "full_tensor") else norm
 
 
 class ShardedMixingEngine(MixingEngine):
@@ -122,9 +123,9 @@ class ShardedMixingEngine(MixingEngine):
         """Return True: the gradients of plain parameters are averaged before the update."""
         return True
 
-    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
+    def _new_feedback(self) -> RankFeedback:
         runner = self._runner
-        return ShardedFeedback(runner.sharding, self._guard, runner.gradient_probe, self.algorithm, *controllers)
+        return ShardedFeedback(runner.sharding, self._guard, runner.gradient_probe, self.algorithm.asynchronous)
 
 
 class ShardedMeanEngine(MeanEngine):
@@ -177,6 +178,7 @@ class ShardedRunner(OptimizerRunner):
     Args:
         sharding: this rank's place.
         optimizer: the user's, with sharded parameters.
+        choice: decides on the method.
         mixers: for `sharding.peers`.
         resources: of those ranks.
         names: the names of the user's parameters by id.
@@ -187,6 +189,7 @@ class ShardedRunner(OptimizerRunner):
         self,
         sharding: Sharding,
         optimizer: torch.optim.Optimizer,
+        choice: Choice,
         mixers: MixerBuilder,
         resources: Resources,
         names: Mapping[int, str],
@@ -197,9 +200,9 @@ class ShardedRunner(OptimizerRunner):
         self._view: LocalView = view
         self._plain_gradients: FlatGradients | None = None
         names = {id(self._view.shard_of(p)): names[id(p)] for p in parameters_of(optimizer)}
-        super().__init__(view, mixers, resources, names, *arguments)
+        super().__init__(view, choice, mixers, resources, names, *arguments)
         # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
-        self.backward_passes.allows_discarding = not mixers.method.centralized
+        self.backward_passes.allows_discarding = choice.request.is_open or not mixers.algorithm.centralized
         # Passes in which FSDP does not synchronize are not counted, so no group may ever be complete.
         self.backward_passes.warnings.expects_mean = True
         self.names_method &= sharding.mesh.get_local_rank() == 0
@@ -210,7 +213,7 @@ class ShardedRunner(OptimizerRunner):
 
     @cached_property
     def gradient_probe(self) -> GradientProbe:
-        return ShardedProbe(self.sharding)
+        return ShardedProbe(self.sharding, self.parameters, self.backward_passes)
 
     @property
     def _joining_ranks(self) -> World:

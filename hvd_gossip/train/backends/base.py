@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -11,6 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.method_choice import Method
+from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train.backends.computation import Computation, choose_precision, warn_of_float16
@@ -207,6 +210,18 @@ class Backend(ABC):
         if self._epoch_steps == self.steps_per_epoch:
             return self.stepper.step_count
         return self._epoch * self.steps_per_epoch + self._shards.taken * self.steps_per_epoch // self._epoch_steps
+
+    @abstractmethod
+    def describe_method(self) -> str:
+        """Return the start-up line of the method."""
+
+    def _describe(self, method: Method, spans_nodes: bool) -> str:
+        """Return that line, with the names that the user has typed."""
+        setup = self._setup
+        method = dataclasses.replace(method, name=setup.name or method.name)
+        if self.replicas == 1:
+            return f"algorithm {method.name}; a single replica takes plain steps"
+        return describe_method(method, self.optimizer, setup.config.graph if setup.has_graph else None, spans_nodes)
 
     def _observe_norms(self) -> None:
         self.norms.observe(self.stepper.step_count + 1, is_last=self._shards.taken == self._epoch_steps)

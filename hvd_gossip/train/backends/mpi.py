@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.balance.monitor import REMEDIES, Remedy
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
@@ -107,7 +108,7 @@ class MPIBackend(Backend):
         self.stepper = self.optimizer.gossip
         if ranks.size > 1 and config.compression == "int4":
             self.device_text += f"; allreduce in 4 bits by {self.optimizer.gossip.transport}"
-        elif ranks.size > 1 and setup.algorithm.centralized:
+        elif ranks.size > 1 and setup.algorithm.centralized and not isinstance(setup.algorithm, MeanGradients):
             self.allreduce_backend = "nccl" if self.optimizer.gossip.transport == "nccl" else config.allreduce_backend
             self.device_text += f"; allreduce by {self.allreduce_backend}"
         elif ranks.size > 1:
@@ -132,6 +133,10 @@ class MPIBackend(Backend):
         self._recorded_losses = 0
         self._number = ranks.recovery.numbers[ranks.rank] if ranks.recovery else ranks.rank
         self._replacements = [job.replacement._asdict()] if job.replacement else []
+
+    def describe_method(self) -> str:
+        """Return the start-up line of the method."""
+        return self._describe(self.optimizer.gossip.method, self.group.spans_nodes)
 
     def _share_initial_model(self) -> Any:
         """Give all ranks the model of rank 0; return there the optimizer's state that was saved with it."""
@@ -167,7 +172,7 @@ class MPIBackend(Backend):
             graph=setup.schedule if setup.has_graph else None,
             algorithm=config.algorithm if config.fit_to_link else setup.algorithm,
             allreduce_backend=config.allreduce_backend,
-            compression=COMPRESSION_DTYPES.get(config.compression),
+            compression=COMPRESSION_DTYPES.get(config.compression, config.compression),
             overlap=self.model if config.overlap else None,
             parts=overlapping_parts(self.model, setup) if overlaps else (),
             group_size=None if config.group_size is None else int(config.group_size),
@@ -298,9 +303,7 @@ class MPIBackend(Backend):
         if not gossip.shares_gradients:
             # Clipping must not cancel the weight of a balanced batch.
             limit *= self._weight
-        norm = nn.utils.clip_grad_norm_(parameters, limit)
-        if gossip.feedback and not gossip.shares_gradients:
-            gossip.feedback.note_clipping(self.optimizer, norm, limit)
+        nn.utils.clip_grad_norm_(parameters, limit)
 
     def details(self) -> dict[str, Any]:
         """Return which ranks have died in this epoch, and which have taken the places of others before it."""

@@ -99,6 +99,10 @@ class SimulatedBackend(Backend):
         has_clock = config.clock != ClockConfig() and not setup.algorithm.asynchronous
         self._clock = attach_clock(self.sim, config) if has_clock else None
 
+    def describe_method(self) -> str:
+        """Return the start-up line of the method."""
+        return self._describe(self.sim.method, spans_nodes=True)
+
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start all replicas' passes over their shards, or go on after so many steps of them."""
         self.sim.epoch = epoch

@@ -22,7 +22,9 @@ from torch import nn
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
+from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.comm.runtime import job, mpi as MPI
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.membership import link
 from hvd_gossip.migrations.runs import Conventions, conventions_of
 from hvd_gossip.tasks import Task
@@ -218,8 +220,10 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     # Another number of ranks must not change the length of the run, as it would that of a fitted recipe.
     names = ("epochs", *configuration.RECIPE_RULES)
     kept: dict[str, Any] = {name: saved.get(name) for name in names if getattr(config, name) is None}
-    if configuration.method_choice(config).default and saved.get("algorithm") == "dpsgd":
-        kept["algorithm"] = "dpsgd"
+    method = choose_method(configuration.request_of(config), continued=saved.get("algorithm"))
+    if not method.algorithm.chooses_groups and config.algorithm == AUTO:
+        # Gossip's bits follow the nodes of each part.
+        kept["algorithm"] = method.spec
     config = dataclasses.replace(config, **kept)
     if saved.get("n") == n:
         origin = {name: saved[name] for name in ("init_from", "keep_epochs") if len(parts) > 1}

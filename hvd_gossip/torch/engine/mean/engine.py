@@ -9,10 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
-from hvd_gossip.algorithms.method_choice import ConstantFeedback, needs_exact_means
-from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
+from hvd_gossip.algorithms.allreduce import Fallback
+from hvd_gossip.algorithms.method_choice import Method, needs_exact_means
+from hvd_gossip.algorithms.runner import ConstantFeedback
 from hvd_gossip.comm.mixers.base import check_schedule
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.collective_checks import collective_error
@@ -43,7 +42,7 @@ class MeanEngine(Engine):
         agreement: averages the gradients. It is None with a single rank, and while the engine is closed.
     """
 
-    _method: MeanGradients
+    _method: Method
 
     def __init__(self, runner: Owner) -> None:
         super().__init__(runner)
@@ -58,10 +57,9 @@ class MeanEngine(Engine):
         self._awaits_closure = False
         self._watched_pass = 0
 
-    def open(self, method: Algorithm) -> None:
-        assert isinstance(method, MeanGradients)
+    def open(self, method: Method) -> None:
         self._method = method
-        self._compression = self._mixers.gradient_compression(method, self._runner.user_optimizer)
+        self._compression = self._mixers.compression if self.is_fallback else method.compression
         # Earlier steps of another engine have left each optimizer with a state of its own.
         self._replicas.restart(states_differ=self.agreement is None and self._runner.step_count > 0)
         self._disconnect()
@@ -117,13 +115,7 @@ class MeanEngine(Engine):
     @property
     def is_fallback(self) -> bool:
         """Whether gossip averages gradients, because it has no tested rule for the optimizer."""
-        return isinstance(self._method, Fallback)
-
-    def describe(self) -> str:
-        if self.is_fallback:
-            return describe_fallback(self._parameters.optimizer)
-        is_rounded = bool(self.feedback.bits)
-        return describe_mean(self._runner.user_optimizer, self._compression, is_rounded, self._world.spans_nodes)
+        return isinstance(self._method.algorithm, Fallback)
 
     # Gradients
 
@@ -277,7 +269,7 @@ class MeanEngine(Engine):
             self.agreement.reducer.adopt_loaded_buckets(self._world)
         self._replicas.loaded_steps = self._runner.step_count
         loaded = Loaded(self._runner.step_count, has_state=False, is_foreign=False)
-        return common_step_count(self._world.allgather(loaded), self._method)
+        return common_step_count(self._world.allgather(loaded), self._method.algorithm)
 
     def state_dict(self) -> dict[str, Any]:
         entries = {"algorithm": None}

@@ -6,6 +6,7 @@
 - `RankState` holds the state of the algorithm, and lets it follow what the script writes or loads.
 - `PendingWork` owns the averages that run in the background.
 - `StepEpochs` chooses the epoch whose graph all ranks use.
+- `CommonClipping` lets all ranks clip by the factor of their mean gradient.
 - `RankFeedback` measures the replicas, and applies the gain.
 """
 
@@ -19,16 +20,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.adaptive_groups import build_controllers
 from hvd_gossip.algorithms.allreduce import Allreduce
 from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer, uses_graph
-from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block
 from hvd_gossip.algorithms.kept_weights import KeptWeights
-from hvd_gossip.algorithms.notices import describe_method
+from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
+from hvd_gossip.algorithms.runner import Runner
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.graphs import Schedule
@@ -40,8 +38,9 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
 from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
+from hvd_gossip.torch.engine.mixing.clipping import CommonClipping, own_factor
 from hvd_gossip.torch.engine.mixing.epochs import StepEpochs
-from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
+from hvd_gossip.torch.engine.mixing.feedback import RankFeedback, step_between
 from hvd_gossip.torch.engine.mixing.gradients import GradientExchange
 from hvd_gossip.torch.engine.mixing.overlap import ParameterGuard, warn_of_blocking
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
@@ -70,7 +69,7 @@ class MixingEngine(Runner, Engine):
     def __init__(self, runner: Owner) -> None:
         Engine.__init__(self, runner)
         with self._resources.collect():
-            Runner.__init__(self, self._mixers.method, self._mixers.build(has_first_graph=True))
+            Runner.__init__(self, self._mixers.algorithm, self._mixers.build())
         self.observers = runner.observers
         self._buffers = ParameterBuffers(self._parameters)
         self._gradients = GradientExchange(self._buffers, runner.scale)
@@ -80,49 +79,39 @@ class MixingEngine(Runner, Engine):
         self._state = RankState(self._buffers, self.pending, self._resources)
         self._epochs = StepEpochs(runner)
         self._callbacks: list[AfterAverage] = []
-        # This is kept while D-PSGD has replaced adaptive groups.
-        self._rank_feedback = self._build_feedback()
-        self.feedback = self._rank_feedback
+        # These two keep their communicators while the method does not need them.
+        self._rank_feedback: RankFeedback | None = None
+        self._clipping: CommonClipping | None = None
+        self._shares_clipping = False
         self._is_open = False
 
-    def _build_feedback(self) -> RankFeedback | None:
-        if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
-            return None
-        controllers = build_controllers(
-            self.algorithm,
-            self.mixer,
-            spans_nodes=self._world.spans_nodes,
-            overlap=self._mixers.overlaps,
-            is_automatic=self._mixers.chooses_compression,
-        )
+    def _new_feedback(self) -> RankFeedback:
+        return RankFeedback(self._world, self._guard, self._runner.gradient_probe, self.algorithm.asynchronous)
+
+    def _connect_clipping(self) -> None:
         with self._resources.collect():
-            return self._new_feedback(*controllers)
+            self._clipping = CommonClipping(self._world, self._guard, self._runner.gradient_probe)
 
-    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
-        return RankFeedback(self._world, self._guard, self._runner.gradient_probe, self.algorithm, *controllers)
-
-    def open(self, method: Algorithm) -> None:
-        if method.name != self.requested_algorithm.name:
-            self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
-        if self._is_open:
-            return
-        self._flatten()
-        self._is_open = True
-        if self._mixers.has_changed_graph:
-            self.set_schedule(self._mixers.schedule())
+    def open(self, method: Method) -> None:
+        has_feedback = method.has_feedback and self._world.size > 1
+        self._shares_clipping = method.shares_clipping and self._world.size > 1
+        if has_feedback and not self._rank_feedback:
+            with self._resources.collect():
+                self._rank_feedback = self._new_feedback()
+        if self._shares_clipping and not self._clipping:
+            self._connect_clipping()
+        if not self._is_open:
+            self._flatten()
+            self._is_open = True
+            if self._mixers.has_changed_graph:
+                self.set_schedule(self._mixers.schedule())
+        self._use_method(method, self._rank_feedback if has_feedback else None)
+        if self._rank_feedback:
+            self._rank_feedback.follow_buffers(self._buffers)
 
     def close(self) -> None:
         self.pending.cancel()
         self._is_open = False
-
-    def describe(self) -> str:
-        if not self.feedback:
-            return "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
-        text = describe_method(self.algorithm, self.optimizer, self.feedback)
-        if self._mixers.default and not self._mixers.chooses_compression and self._world.spans_nodes:
-            # Horovod's examples pass `Compression.none`.
-            text += "; without the argument compression, it would send fewer bits between nodes"
-        return text
 
     # The step
 
@@ -188,8 +177,8 @@ class MixingEngine(Runner, Engine):
                     self._callbacks.pop(0)(None)
                 if updates:
                     result = self._update(update, closure)
-                elif self.feedback:
-                    self.feedback.skip_update(self.optimizer)
+                else:
+                    self._skip_update()
                 self._buffers.gather_update()
 
         self._callbacks = []
@@ -208,9 +197,33 @@ class MixingEngine(Runner, Engine):
         """Return the result of the wrapped optimizer's step."""
         if self.kept_weights.is_needed:
             update = partial(self.kept_weights.update, self._runner.user_optimizer, update)
+        if not (self.feedback or self._shares_clipping):
+            return update() if closure is None else update(closure)
+        try:
+            return step_between(self.optimizer, update, closure, self._before_update, self._after_update)
+        except BaseException:
+            if self.feedback:
+                self.feedback.after_error()
+            raise
+
+    def _before_update(self, skips: bool = False) -> None:
+        if self._clipping and self._shares_clipping:
+            factors = self._clipping.apply(self.mixer, skips)
+        else:
+            factors = own_factor(self._runner.gradient_probe)
         if self.feedback:
-            return self.feedback.update(self.optimizer, update, closure)
-        return update() if closure is None else update(closure)
+            if factors is not None:
+                self.feedback.note_clipping(self.optimizer, factors)
+            self.feedback.before_update(self.optimizer, skips=skips)
+
+    def _after_update(self) -> None:
+        if self.feedback:
+            self.feedback.after_update(self.optimizer)
+
+    def _skip_update(self) -> None:
+        """Take part in the exchanges of a step in which this rank's gradients have overflowed."""
+        self._before_update(skips=True)
+        self._after_update()
 
     def _follow_writes(self, x: Buffers) -> None:
         """Let the algorithm's state follow what the script has written into x since the last step."""
@@ -319,7 +332,7 @@ class MixingEngine(Runner, Engine):
             self._bind()
             self._baseline = self._create_baseline()
         if self._rank_feedback:
-            self._rank_feedback.follow(self._buffers)
+            self._rank_feedback.follow_buffers(self._buffers)
         self._gradients.reset()
 
     def _create_baseline(self) -> Baseline | None:
@@ -349,6 +362,8 @@ class MixingEngine(Runner, Engine):
         if self._rank_feedback:
             with self._resources.collect():
                 self._rank_feedback.recover(self._guard)
+        if self._clipping:
+            self._connect_clipping()
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         slots = self.flat.slots_of(tensors)
@@ -423,8 +438,8 @@ class MixingEngine(Runner, Engine):
         self.finish()
         self.pending.wait_all()
         state = {"algorithm": self._state.pack(), **self._state.state_dict(self.algorithm)}
-        if self._rank_feedback:
-            state["feedback"] = self._rank_feedback.state_dict()
+        if self.feedback:
+            state["feedback"] = self.feedback.state_dict()
         return state | self._buffers.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -434,9 +449,12 @@ class MixingEngine(Runner, Engine):
         elif self.waits_for_neighbors:
             self.cancel_pending()
         self.load_algorithm_state(state)
-        if self._rank_feedback:
-            self._rank_feedback.load_state_dict(state.get("feedback", {}))
+        self.load_feedback(state)
         self._buffers.load_state_dict(state)
+
+    def load_feedback(self, state: Mapping[str, Any]) -> None:
+        if self.feedback:
+            self.feedback.load_state_dict(state.get("feedback", {}))
 
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
@@ -470,6 +488,10 @@ class MixingEngine(Runner, Engine):
     @property
     def algorithm_mixer(self) -> Mixer:
         return self.pending if self._mixers.has_background or (self.feedback and self.feedback.bits) else self.mixer
+
+    def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
+        # Their mean may run in the background even if the average of the parameters does not.
+        return self.pending
 
     @property
     def needs_all_ranks(self) -> bool:

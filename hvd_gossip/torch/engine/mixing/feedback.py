@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
 
-from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.feedback.clipping import ClippingDetector
-from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.local_update import Block, trained_parameters
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.comm.runtime.collective_checks import digest
@@ -25,14 +20,13 @@ from hvd_gossip.torch.engine.base import Closure
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
 from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
 from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
-from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import (
     has_step_hooks,
     register_first_post_hook,
 )
 
-__all__ = ["RankFeedback"]
+__all__ = ["RankFeedback", "step_between"]
 
 
 class RankFeedback(Feedback):
@@ -46,26 +40,14 @@ class RankFeedback(Feedback):
         world: the ranks, which create it together.
         guard: is given every call that needs other ranks.
         probe: measures the backward passes.
-        algorithm: what is run; the ranks of an asynchronous one have no state in common.
-        controller: None to apply only the gain.
-        alternative: the controller that continues a loaded state of another kind, or None.
+        is_asynchronous: whether the ranks step at their own pace, and so have no state in common.
     """
 
-    def __init__(
-        self,
-        world: World,
-        guard: Guard,
-        probe: GradientProbe,
-        algorithm: Algorithm,
-        controller: Controller | None,
-        alternative: Controller | None = None,
-    ) -> None:
+    def __init__(self, world: World, guard: Guard, probe: GradientProbe, is_asynchronous: bool) -> None:
         self._world = world
-        super().__init__(world.size, self._connect(guard), algorithm, controller, alternative)
+        super().__init__(world.size, self._connect(guard), is_asynchronous)
         self._loaded: Mapping[str, Any] | None = None
-        self._detector = ClippingDetector()
         self._probe = probe
-        self._norms: Tensor | None = None
 
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
@@ -80,7 +62,7 @@ class RankFeedback(Feedback):
         """Go on with the ranks that are left, which all call this."""
         self.resize(self._world.size, self._connect(guard), GroupCycle(self._world.nodes()))
 
-    def follow(self, buffers: ParameterBuffers) -> None:
+    def follow_buffers(self, buffers: ParameterBuffers) -> None:
         """Work on the parameters that have just been moved into these buffers."""
         self.trained_ids = buffers.parameters.ids
         self.averages.slots = buffers.flat.slots_of(buffers.flat.parameters)
@@ -115,34 +97,30 @@ class RankFeedback(Feedback):
             # The sums that were under way need the part of each rank, and so does the anchor.
             common = {**state, "pending": [], "squares": None, "anchor": None, "source": None}
             state = self._votes.ranks.bcast(common, root=steps.index(max(steps)))
-        self._restore(state)
-        return True
-
-    def _restore(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._detector = ClippingDetector(**state["detector"])
+        return True
 
     def state_dict(self) -> dict[str, Any]:
         if self._loaded is not None:
             return dict(self._loaded)
         state = super().state_dict()
-        return {**state, "rank": self._world.rank, "detector": asdict(self._detector)}
+        return {**state, "rank": self._world.rank}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
         # The optimizer's counts of its steps have changed, even if this state is left unused.
         self._updates = {}
-        state = {"rank": self._world.rank, "detector": {}, **(state or initial_state(self.size))}
+        state = {"rank": self._world.rank, **(state or initial_state(self.size))}
         if self.measurements.is_asynchronous:
-            self._restore({**state, "partial": None})
+            super().load_state_dict({**state, "partial": None})
         else:
             self._loaded = state
             self._wants_meeting = True
 
     def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
         """Probe a backward pass if the next step may be measured. A loaded state decides that only in the step."""
-        if self.is_measured or self._loaded is not None:
-            self._probe.after_backward(optimizer, takes_loss=bool(self.controller) and self._uses_gain)
+        if self.controller and self._uses_gain and (self.is_measured or self._loaded is not None):
+            self._probe.take_loss(optimizer)
 
     def end_step(self, blocks: int = 1) -> None:
         self.loss = self._probe.loss
@@ -152,10 +130,6 @@ class RankFeedback(Feedback):
     def before_update(
         self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
     ) -> None:
-        before = self._probe.norm_before
-        self._probe.norm_before = None
-        if self.is_measured and before is not None and (after := self._probe.gradient_norm(optimizer)) is not None:
-            self._norms = torch.stack([before.to(after), after])
         if self.is_coupled:
             self._fill_gradients(optimizer, skips)
         if self.shares_second_moments(optimizer):
@@ -175,49 +149,43 @@ class RankFeedback(Feedback):
         super().after_update(optimizer, block)
         self._missing.remove()
 
-    def _measure_clipping(self) -> Callable[[], float]:
-        if self._norms is None or self._shrinkage is not None:
-            self._norms = None
-            return super()._measure_clipping()
-        norms, detector = accelerator.HostCopy(self._norms), self._detector
-        self._norms = None
-        return lambda: detector.shrinkage(*norms.values().tolist())
+    def after_error(self) -> None:
+        """Leave the optimizer usable after its step has raised an error."""
+        self.second_moments.after_error()
+        self._update_of(0).restore_options()
+        self._missing.remove()
 
-    def skip_update(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take part in the measurement of a step in which this rank's gradients have overflowed."""
-        self.before_update(optimizer, skips=True)
-        self.after_update(optimizer)
 
-    def update(self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], closure: Closure | None) -> Any:
-        """Return the result of the optimizer's own step, which is measured and scaled.
+def step_between(
+    optimizer: torch.optim.Optimizer,
+    step: Callable[..., Any],
+    closure: Closure | None,
+    before: Callable[[], None],
+    after: Callable[[], None],
+) -> Any:
+    """Return the result of an optimizer's own step, and call two functions just before and after its update.
 
-        The closure and the user's step hooks may write to parameters, and that is no part of the update. So the update
-        begins after the first evaluation of the closure or after the pre-hooks, and ends before the post-hooks.
-        """
-        stages = [self.after_update, self.before_update]
+    The closure and the user's step hooks may write to parameters, and that is no part of the update. So the update
+    begins after the first evaluation of the closure or after the pre-hooks, and ends before the post-hooks.
+    """
+    stages = [after, before]
 
-        def advance(remaining: int, *_: Any) -> None:
-            with torch.no_grad():
-                while len(stages) > remaining:
-                    stages.pop()(optimizer)
+    def advance(remaining: int, *_: Any) -> None:
+        with torch.no_grad():
+            while len(stages) > remaining:
+                stages.pop()()
 
-        def evaluate() -> Any:
-            assert closure is not None
-            loss = closure()
-            advance(1)
-            return loss
+    def evaluate() -> Any:
+        assert closure is not None
+        loss = closure()
+        advance(1)
+        return loss
 
-        begin = partial(advance, 1) if closure is None else None
-        try:
-            with inner_hooks(optimizer, begin, partial(advance, 0)):
-                result = step() if closure is None else step(evaluate)
-        except BaseException:
-            self.second_moments.after_error()
-            self._update_of(0).restore_options()
-            self._missing.remove()
-            raise
-        advance(0)
-        return result
+    begin = partial(advance, 1) if closure is None else None
+    with inner_hooks(optimizer, begin, partial(advance, 0)):
+        result = step() if closure is None else step(evaluate)
+    advance(0)
+    return result
 
 
 def shared_part(state: Mapping[str, Any]) -> list[Any]:

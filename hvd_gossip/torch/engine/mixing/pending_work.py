@@ -162,9 +162,13 @@ class PendingWork(DelegatingMixer):
         return self._add_late(Average(packed.vectors, is_global=True), work)
 
     def _add_late(self, average: Average, work: Work) -> Work:
-        self._late = [entry for entry in self._late if entry[1].is_pending]
         self._late.append((average, work))
+        # A finished work would keep its vectors in memory.
+        work.then(self._forget_finished)
         return work
+
+    def _forget_finished(self, _: Buffers) -> None:
+        self._late = [entry for entry in self._late if entry[1].is_pending]
 
     def wait_all(self) -> None:
         """Wait for the late averages."""

@@ -1,0 +1,225 @@
+"""Graphs and gossip on ranks take allreduce's step sizes: a common factor for clipping, and Adam's shared moments."""
+
+import copy
+import logging
+
+import pytest
+import torch
+from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
+from torch import nn
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.sim import Simulator
+from hvd_gossip.torch.engine.mixing import clipping
+
+LIMIT = 0.1
+ALLREDUCE = {"algorithm": "allreduce", "allreduce_backend": "mpi"}
+COMPLETE = {"graph": "complete"}
+ON_GRAPHS = [{"graph": "ring"}, {"graph": "ring", "algorithm": "gossip"}]
+
+
+@pytest.fixture(autouse=True)
+def _started():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+def own_loss(model, step):
+    return loss(model, *(part[hvd.rank()] for part in batch(step, hvd.size())))
+
+
+def clip_all(model, step):
+    nn.utils.clip_grad_norm_(model.parameters(), LIMIT)
+
+
+def clip_layers(model, step):
+    for layer in (model[0], model[2]):
+        nn.utils.clip_grad_norm_(layer.parameters(), LIMIT)
+
+
+def clip_twice(model, step):
+    clip_all(model, step)
+    clip_all(model, step)
+
+
+def clip_then_halve(model, step):
+    clip_all(model, step)
+    for parameter in model.parameters():
+        if parameter.grad is not None:
+            parameter.grad /= 2
+
+
+def read_then_clip(model, step):
+    nn.utils.clip_grad_norm_(model.parameters(), float("inf"))
+    clip_all(model, step)
+
+
+def build(name="sgd", **options):
+    model = build_model()
+    return model, hvd.DistributedOptimizer(OPTIMIZERS[name](model.parameters()), **options)
+
+
+def train(model, optimizer, steps, clip=clip_all):
+    for step in steps:
+        optimizer.zero_grad()
+        own_loss(model, step).backward()
+        clip(model, step)
+        optimizer.step()
+    return flat(model)
+
+
+def plain(steps, clip=clip_all, has_data=lambda rank, step: True):
+    """Return the result of plain PyTorch on the global batches."""
+    model = build_model()
+    optimizer = OPTIMIZERS["sgd"](model.parameters())
+    for step in steps:
+        optimizer.zero_grad()
+        for rank, own in enumerate(zip(*batch(step, hvd.size()), strict=True)):
+            (loss(model, *own) * has_data(rank, step) / hvd.size()).backward()
+        clip(model, step)
+        optimizer.step()
+    return flat(model)
+
+
+@pytest.mark.parametrize("clip", [clip_all, clip_layers, clip_twice, clip_then_halve, read_then_clip])
+def test_the_complete_graph_clips_as_plain_pytorch_does(clip):
+    torch.testing.assert_close(train(*build(**COMPLETE), range(8), clip), plain(range(8), clip), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("way", ["closure", "hook", "compiled"])
+def test_clipping_is_found_wherever_the_script_calls_it(way):
+    model, optimizer = build(**COMPLETE)
+    clip = torch.compile(clip_all, backend="eager") if way == "compiled" else clip_all
+    if way == "hook":
+        optimizer.register_step_pre_hook(lambda *_: clip(model, 0))
+
+    def closure(step):
+        optimizer.zero_grad()
+        own_loss(model, step).backward()
+        if way != "hook":
+            clip(model, 0)
+
+    for step in range(4):
+        if way == "closure":
+            optimizer.step(lambda step=step: closure(step))
+        else:
+            closure(step)
+            optimizer.step()
+    torch.testing.assert_close(flat(model), plain(range(4)))
+
+
+@pytest.mark.parametrize("own_steps", [0, 2])
+def test_a_rank_that_has_joined_counts_as_a_gradient_of_zeros(own_steps):
+    last = hvd.size() - 1
+
+    def has_data(rank, step):
+        return rank != last or last == 0 or step < own_steps
+
+    model, optimizer = build(**COMPLETE)
+    # Without a gradient, SGD does not apply its momentum.
+    optimizer.param_groups[0]["momentum"] = 0
+    train(model, optimizer, [step for step in range(5) if has_data(hvd.rank(), step)])
+    hvd.join()
+    reference = build_model()
+    for step in range(5):
+        reference.zero_grad()
+        for rank, own in enumerate(zip(*batch(step, hvd.size()), strict=True)):
+            (loss(reference, *own) * has_data(rank, step) / hvd.size()).backward()
+        clip_all(reference, step)
+        torch.optim.SGD(reference.parameters(), lr=0.05).step()
+    torch.testing.assert_close(flat(model), flat(reference))
+
+
+def test_clipping_before_the_declared_passes_are_complete_stays_local():
+    local = train(*build(algorithm="dpsgd", **COMPLETE), range(4))
+    assert torch.equal(train(*build(backward_passes_per_step=2, **COMPLETE), range(4)), local)
+
+
+def test_clipping_that_begins_later_becomes_common(monkeypatch):
+    monkeypatch.setattr(clipping, "POLL_STEPS", 2)
+    model, optimizer = build(**COMPLETE)
+    optimizer.param_groups[0]["momentum"] = 0
+    train(model, optimizer, range(1), lambda *_: None)
+    before = train(model, optimizer, range(1, 5))
+    assert (train(model, optimizer, [5]) - before).norm() == pytest.approx(0.05 * LIMIT, rel=1e-4)
+
+
+def test_a_script_that_does_not_clip_takes_the_papers_steps_and_sends_as_much():
+    results = []
+    for algorithm in ("auto", "dpsgd"):
+        model, optimizer = build(graph="ring", algorithm=algorithm)
+        result = train(model, optimizer, range(40), lambda *_: None)
+        results.append((result.tolist(), optimizer.gossip.traffic.bytes))
+    assert results[0] == results[1]
+
+
+def test_a_gradient_that_is_not_finite_does_not_spoil_the_factor():
+    model, optimizer = build(**COMPLETE)
+    before = flat(model)
+    (own_loss(model, 0) * (torch.nan if hvd.rank() == 0 else 1)).backward()
+    if not nn.utils.clip_grad_norm_(model.parameters(), LIMIT).isfinite():
+        model.zero_grad(set_to_none=False)
+    optimizer.step()
+    assert (flat(model) - before).norm() == pytest.approx(0.05 * LIMIT * (hvd.size() > 1), rel=1e-4)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize(
+    "options", [*ON_GRAPHS, {"algorithm": "gossip"}, {"graph": "ring", "transport": "gloo"}], ids=str
+)
+def test_ranks_equal_the_simulator(name, options):
+    simulated = {key: value for key, value in options.items() if key != "transport"}
+    sim = Simulator(build_model(), hvd.size(), OPTIMIZERS[name], loss, clip_norm=LIMIT, **simulated)
+    for step in range(12):
+        sim.step(batch(step, hvd.size()))
+    torch.testing.assert_close(train(*build(name, **options), range(12)), flat(sim.stack.replica(hvd.rank())))
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("options", ON_GRAPHS, ids=str)
+def test_resuming_is_exact(name, options):
+    model, optimizer = build(name, **options)
+    train(model, optimizer, range(5))
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+    expected = train(model, optimizer, range(5, 10))
+    model, optimizer = build(name, **options)
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    assert torch.equal(train(model, optimizer, range(5, 10)), expected)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("options", ON_GRAPHS, ids=str)
+def test_a_state_of_the_papers_dpsgd_continues_on_a_graph(name, options):
+    model, optimizer = build(name, graph="ring", algorithm="dpsgd:gain=false")
+    train(model, optimizer, range(3))
+    resumed = hvd.DistributedOptimizer(OPTIMIZERS[name](model.parameters()), **options)
+    resumed.load_state_dict(optimizer.state_dict())
+    assert train(model, resumed, range(3, 8)).isfinite().all()
+    assert resumed.gossip.step_count == 8
+
+
+def test_adams_squares_arrive_a_step_late_on_a_graph():
+    model, optimizer = build("adamw", graph="ring")
+    train(model, optimizer, range(3))
+    feedback = optimizer.gossip.feedback
+    assert hvd.size() == 1 or feedback.second_moments.delayed.work is not None
+
+
+@pytest.mark.parametrize(
+    ("options", "line"),
+    [
+        ({}, "algorithm mean; averaging gradients exactly"),
+        ({"algorithm": "mean", "compression": "int4"}, "algorithm mean; averaging gradients in 4 bits"),
+        (ALLREDUCE, "algorithm allreduce"),
+        (ON_GRAPHS[0], "algorithm dpsgd:gain=true on graph ring; clipping by norm acts on the mean gradient"),
+        (ON_GRAPHS[1], "algorithm gossip on graph ring;"),
+    ],
+    ids=str,
+)
+def test_rank_0_names_the_method_once(options, line, monkeypatch):
+    lines = []
+    monkeypatch.setattr(logging.getLogger("hvd_gossip.torch.engine.runner"), "info", lines.append)
+    train(*build(**options), range(3), lambda *_: None)
+    assert [text.startswith(line) for text in lines] == [True] * (hvd.rank() == 0 and hvd.size() > 1)

@@ -1,0 +1,160 @@
+"""The manual's table of methods, and the models that its defaults train beside allreduce."""
+
+import math
+import warnings
+from functools import cache, partial
+
+import pytest
+import torch
+import yaml
+from torch import nn, optim
+
+from hvd_gossip.algorithms.feedback import clipping
+from hvd_gossip.algorithms.method_choice import Request, choose_method
+from hvd_gossip.cli.main import main
+from hvd_gossip.mixing.dtypes import INT4
+from hvd_gossip.sim import Simulator
+
+ON_GRAPH = "dpsgd:gain=true"
+CORRECTED = "dpsgd:gain=true,correct_momentum=auto"
+FEW_BITS = "gossip:bits=auto,delay=true"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "in_scripts", "in_commands"),
+    [
+        ({}, "mean", "adaptive_groups"),
+        ({"spans_nodes": True}, "mean", "adaptive_groups:bits=auto"),
+        ({"algorithm": "mean"}, "mean", "mean"),
+        ({"algorithm": "gossip"}, "adaptive_groups", "adaptive_groups"),
+        ({"algorithm": "gossip", "spans_nodes": True, "compression": None}, "adaptive_groups", "adaptive_groups"),
+        ({"overlap": True}, "adaptive_groups", "adaptive_groups"),
+        ({"compression": INT4}, "allreduce", "allreduce"),
+        ({"has_graph": True}, ON_GRAPH, ON_GRAPH),
+        ({"fit_to_link": True}, ON_GRAPH, ON_GRAPH),
+        ({"algorithm": "gossip", "has_graph": True}, CORRECTED, CORRECTED),
+        ({"algorithm": "gossip", "fit_to_link": True}, ON_GRAPH, ON_GRAPH),
+        ({"algorithm": "dpsgd", "has_graph": True}, "dpsgd", "dpsgd"),
+    ],
+    ids=str,
+)
+def test_the_table_of_methods(arguments, in_scripts, in_commands):
+    optimizer = optim.AdamW([nn.Parameter(torch.ones(1))])
+    assert choose_method(Request(**arguments, is_script=True), optimizer).spec == in_scripts
+    assert choose_method(Request(**arguments), optimizer).spec == in_commands
+
+
+@cache
+def data():
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(12000, 32, generator=generator)
+    return inputs, (inputs @ torch.randn(32, 10, generator=generator)).argmax(1)
+
+
+def train(n, factory, steps, seed=0, **options):
+    """Return a simulator after a run with a warmup and a cosine, in batches of 8."""
+    inputs, labels = data()
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(32, 48), nn.ReLU(), nn.Linear(48, 10))
+    sim = Simulator(model, n, factory, **options)
+    scheduler = optim.lr_scheduler.LambdaLR(
+        sim.optimizer, lambda step: min((step + 1) / (0.1 * steps), 0.5 + 0.5 * math.cos(math.pi * step / steps))
+    )
+    for rows in torch.randint(10000, (steps, n, 8)):
+        sim.step((inputs[rows], labels[rows]))
+        scheduler.step()
+    return sim
+
+
+def loss_of(sim):
+    inputs, labels = data()
+    return nn.functional.cross_entropy(sim.stack.averaged()(inputs[10000:]), labels[10000:]).item()
+
+
+def dense_ada(steps):
+    return f"ada:k0=dense,by=round,over={steps}"
+
+
+@pytest.mark.parametrize("options", [{"graph": "ring"}, {"group_size": 2}], ids=str)
+def test_a_graph_takes_the_papers_steps_with_unclipped_sgd(options):
+    sgd = partial(optim.SGD, lr=0.1, momentum=0.9)
+    default = train(6, sgd, 10, **options)
+    paper = train(6, sgd, 10, algorithm="dpsgd", **options)
+    assert torch.equal(default.buffers[0], paper.buffers[0])
+    assert default.traffic.bytes == paper.traffic.bytes
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_gossip_on_a_graph_corrects_the_momentum_if_there_is_one(momentum):
+    sgd = partial(optim.SGD, lr=0.1, momentum=momentum)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        gossip = train(6, sgd, 10, algorithm="gossip", graph="ring")
+    named = train(6, sgd, 10, algorithm=f"dpsgd:correct_momentum={momentum > 0}", graph="ring")
+    assert torch.equal(gossip.buffers[0], named.buffers[0])
+
+
+@pytest.mark.parametrize(
+    "options", [{"graph": dense_ada(100)}, {"algorithm": "gossip"}, {"algorithm": FEW_BITS}], ids=str
+)
+def test_clipped_sgd_ends_within_two_percent_of_allreduce(options):
+    sgd = partial(optim.SGD, lr=0.2, momentum=0.9)
+    expected = loss_of(train(64, sgd, 100, algorithm="allreduce", clip_norm=0.1))
+    assert loss_of(train(64, sgd, 100, clip_norm=0.1, **options)) < 1.02 * expected
+
+
+@pytest.mark.parametrize("options", [{"graph": dense_ada(80)}, {"algorithm": FEW_BITS}], ids=str)
+def test_adamw_ends_within_two_percent_of_allreduce(options):
+    adamw = partial(optim.AdamW, lr=0.01)
+    expected = loss_of(train(16, adamw, 80, algorithm="allreduce"))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert loss_of(train(16, adamw, 80, **options)) < 1.02 * expected
+
+
+@pytest.mark.parametrize("kind", ["noise", "constant", "rank one", "equal layers", "one spike"])
+def test_a_sketch_keeps_the_norm_of_structured_gradients(kind, monkeypatch):
+    monkeypatch.setattr(clipping, "CHUNK", 1 << 16)
+    clipping.signs_on.cache_clear()
+    torch.manual_seed(0)
+    layers = {
+        "noise": [torch.randn(200_000)],
+        "constant": [torch.ones(200_000)],
+        "rank one": [torch.rand(200, 1) * torch.rand(1024)],
+        "equal layers": [torch.randn(1 << 16)] * 8,
+        "one spike": [torch.zeros(100_000), torch.ones(1)],
+    }[kind]
+    norm = clipping.sketch([layer.reshape(1, -1) for layer in layers], torch.float32).norm()
+    clipping.signs_on.cache_clear()
+    # This is three standard errors.
+    assert norm.item() == pytest.approx(nn.utils.get_total_norm(layers).item(), rel=0.067)
+
+
+def simulate(folder, *options):
+    main(["simulate", "-n=4", "--epochs=1", "--data.fraction=0.2", f"--run={folder}", *options])
+    return yaml.safe_load((folder / "config.yaml").read_text())["algorithm"]
+
+
+@pytest.mark.parametrize(
+    ("options", "stored", "line"),
+    [
+        ([], "adaptive_groups", "algorithm gossip;"),
+        (["--algorithm=mean"], "mean", "algorithm mean; averaging gradients in 4 bits"),
+        (["--graph=ring"], ON_GRAPH, "algorithm dpsgd:gain=true on graph ring;"),
+        (["--graph=ring", "--algorithm=gossip"], CORRECTED, "algorithm gossip on graph ring;"),
+        (["--algorithm=local_sgd"], "local_sgd", "algorithm local_sgd\n"),
+    ],
+    ids=str,
+)
+def test_a_run_prints_the_typed_name_and_stores_the_explicit_one(tmp_path, capsys, options, stored, line):
+    assert simulate(tmp_path, *options) == stored
+    assert capsys.readouterr().out.count(line) == 1
+
+
+@pytest.mark.parametrize("graph", [[], ["--graph=ring"]], ids=str)
+def test_a_folder_of_dpsgd_keeps_its_algorithm_and_refuses_gossip(tmp_path, capsys, graph):
+    simulate(tmp_path, "--algorithm=dpsgd", *graph)
+    assert simulate(tmp_path, *graph) == "dpsgd"
+    with pytest.raises(SystemExit):
+        simulate(tmp_path, "--algorithm=gossip", *graph)
+    assert "algorithm: 'dpsgd', now" in capsys.readouterr().err

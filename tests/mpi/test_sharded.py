@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_st
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
-from hvd_gossip import torch as hvd
+from hvd_gossip import graphs, torch as hvd
 from hvd_gossip.sim import Simulator
 
 pytestmark = [
@@ -309,6 +309,20 @@ def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh, options):
     hvd.join()
     assert optimizer.gossip.step_count == 3 + mesh["replicate"].size()
     assert not torch.equal(whole(model[2].weight), frozen)
+    assert hvd.consensus_distance(model) < 1e-12
+
+
+def test_replicas_with_uneven_shards_use_the_graph_of_one_epoch(here, mesh):
+    n = mesh["replicate"].size()
+    by_epoch = [graphs.schedule(spec, n)(0) for spec in ("ring:weights=lazy", "complete")]
+    model, optimizer = distributed(mesh, graph=graphs.FunctionSchedule("own", n, lambda round, epoch: by_epoch[epoch]))
+    epochs = []
+    optimizer.gossip.observers.append(lambda: epochs.append(optimizer.gossip.engine.epoch))
+    for epoch in range(2):
+        optimizer.set_epoch(epoch)
+        train(here, model, optimizer, range(1 + mesh["replicate"].get_local_rank()))
+    hvd.join()
+    assert epochs == [0] * n + [1] * n
     assert hvd.consensus_distance(model) < 1e-12
 
 

@@ -169,6 +169,7 @@ def gossip(
         # The named methods are measured as their papers define them.
         warnings.filterwarnings("ignore", "steps of .* shorter")
         optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
+    optimizer.set_epoch(0)
     runner = optimizer.gossip
     runner.names_method = False
     runner.reports_payoff = False

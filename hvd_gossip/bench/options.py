@@ -23,7 +23,7 @@ class BenchConfig:
     shapes: list[str] = field(default_factory=list)
     """Also exchange tensors with the parameter shapes of these models: resnet50."""
     graphs: list[str] = field(default_factory=lambda: ["ring", "random_ring", "one_peer_exponential"])
-    """Graphs to measure, as NAME:option=value,…"""
+    """Graphs to measure, as NAME:option=value,…; a graph that changes with the epoch stays in epoch 0."""
     paths: list[str] = field(default_factory=lambda: list(PATHS[:2]))
     """Transports to measure: shared (shared memory within a node), messages (MPI messages), gloo."""
     compressions: list[str] = field(default_factory=lambda: ["none"])

@@ -170,6 +170,7 @@ def measure(
         seed=config.seed,
         clip_norm=optimizer.clip_norm or None,
     )
+    sim.skip_graph_checks()
     sim.epoch, sim.step_count = epoch, step - step % period
     if sim.feedback:
         # Measurements would change the plan, and are negligible only beside a real model.

@@ -182,8 +182,8 @@ class Simulator(Runner):
         self._epoch = epoch
         self._graph_progress.has_own_epochs = True
 
-    def skip_graph_warnings(self) -> None:
-        """Leave it to the caller to warn of a graph that does not change.
+    def skip_graph_checks(self) -> None:
+        """Leave it to the caller to check that the graph can change.
 
         :meta private:
         """

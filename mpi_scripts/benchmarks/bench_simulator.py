@@ -123,6 +123,7 @@ def compare(options: argparse.Namespace, task: tasks.Task, graph: str) -> None:
     gc.collect()
     before = resident()
     sim = Simulator(model, options.n, make, graph=graph, algorithm=options.algorithm, chunk=options.chunk)
+    sim.epoch = 0
     most = [0]
     sim.step(batch)
     with watched(most):

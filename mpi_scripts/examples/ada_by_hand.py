@@ -33,7 +33,7 @@ images, labels = torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tens
 torch.manual_seed(0)  # the same initial model on all ranks
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
-own_schedule = graphs.FunctionSchedule("ada_by_hand", n, graph_of)
+own_schedule = graphs.FunctionSchedule("ada_by_hand", n, graph_of, by="epoch")
 optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), graph=own_schedule)
 
 torch.manual_seed(hvd.rank())

@@ -94,7 +94,8 @@ def test_ada_goes_from_the_complete_graph_to_the_ring(options, length, steps):
     ],
 )
 def test_the_fit_counts_the_rounds_and_replicas_of_the_method(gossip, graph):
-    _, _, trainer = fit(gossip=gossip, max_epochs=1)
+    _, messages, trainer = fit(gossip=gossip, max_epochs=1)
+    check_warning(messages, "Ada needs at least 4 replicas" if "group_size" in gossip else None)
     assert trainer.optimizers[0].gossip.mixer.schedule.name == graph
 
 

@@ -83,7 +83,7 @@ class SimulatedBackend(Backend):
         if is_batched and self._device.type == "cuda" and self.task.recipe.vmap_on_gpu:
             self.sim.gradients.max_chunk = count_fitting_replicas(self.model, self._setup, self._device)
         # The trainer has checked the graph against the length of the run.
-        self.sim.skip_graph_warnings()
+        self.sim.skip_graph_checks()
         self.sim.stack.load_changes([state.attributes] * n)
         if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Create the environment, and train 4 replicas on the digits by gossip (the command's default) and by D-PSGD on a ring.
-# Then build Horovod, train the baseline with it, and compare the three runs. Where Horovod does not work, MPI's
+# Create the environment, and train 8 replicas on the digits by gossip (the command's default) and by D-PSGD on Ada's
+# graph. Then build Horovod, train the baseline with it, and compare the three runs. Where Horovod does not work, MPI's
 # allreduce takes its place.
 #
 #   bash mpi_scripts/quickstart.sh [options of hvd-gossip train, for all three runs]
 #
 # Environment variables: those of setup.sh, and
-#   HVD_GOSSIP_RANKS   number of replicas         (default: 4)
+#   HVD_GOSSIP_RANKS   number of replicas         (default: 8)
 #   HVD_GOSSIP_RUNS    folder of the run folders  (default: runs/quickstart in the current folder)
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-ranks=${HVD_GOSSIP_RANKS:-4}
+ranks=${HVD_GOSSIP_RANKS:-8}
 runs=${HVD_GOSSIP_RUNS:-runs/quickstart}
 
 bash "$here/setup.sh" --horovod-later
@@ -18,14 +18,14 @@ bash "$here/setup.sh" --horovod-later
 . "$here/env.sh"
 
 # Remove the run folders of an earlier quick start, and nothing else.
-for name in allreduce default ring; do rm -rf -- "${runs:?}/$name"; done
+for name in allreduce default ada; do rm -rf -- "${runs:?}/$name"; done
 job() {
   local name=$1; shift
   printf '\n== %s ==\n' "$name: mpirun -n $ranks hvd-gossip train --run $runs/$name $*"
   mpirun -n "$ranks" hvd-gossip train --run="$runs/$name" "$@"
 }
 job default "$@"
-job ring --graph ring "$@"
+job ada --graph ada "$@"
 
 echo
 bash "$here/setup.sh"
@@ -40,9 +40,9 @@ if [ "$status" != 0 ] && [ "$status" != 2 ]; then
 fi
 job allreduce --algorithm allreduce --allreduce_backend "$backend" "$@"
 echo
-hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/default" "$runs/ring"
+hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/default" "$runs/ada"
 cat <<END
-run folders: $runs/allreduce $runs/default $runs/ring
+run folders: $runs/allreduce $runs/default $runs/ada
 
 Try next:
   . mpi_scripts/env.sh    (activates the environment in this shell)

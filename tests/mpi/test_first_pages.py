@@ -62,7 +62,8 @@ def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm)
     check_checkpoint(variables, "digits.pt")
 
 
-@pytest.mark.parametrize("option", ["--graph=ring", "--algorithm=gossip", "--algorithm=auto"])
+@pytest.mark.parametrize("option", ["--graph=ada:k0=dense,over=5", "--algorithm=gossip", "--algorithm=auto"])
+@pytest.mark.filterwarnings("ignore:.*Ada needs at least 4 replicas")
 @pytest.mark.two_ranks_suffice
 def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, option):
     pytest.importorskip("sklearn")

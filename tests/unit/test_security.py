@@ -318,13 +318,13 @@ def test_the_quick_start_uses_the_folder_that_it_is_given(
     for name in ("quickstart.sh", "env.sh"):
         (tmp_path / "scripts" / name).symlink_to(ROOT / "mpi_scripts" / name)
     (tmp_path / "scripts" / "setup.sh").touch()
-    (tmp_path / word / "ring").mkdir(parents=True)
+    (tmp_path / word / "ada").mkdir(parents=True)
     (tmp_path / word / "mine").mkdir()
     command = ["bash", "scripts/quickstart.sh", *WORDS]
     subprocess.run(command, env={**stubs, "HVD_GOSSIP_RUNS": word}, cwd=tmp_path, check=True, capture_output=True)
     assert [path.name for path in (tmp_path / word).iterdir()] == ["mine"]
     words = read_words((tmp_path / "words").read_bytes())
-    assert f"--run={word}/ring" in words and words[-3:] == [f"{word}/{x}" for x in ("allreduce", "default", "ring")]
+    assert f"--run={word}/ada" in words and words[-3:] == [f"{word}/{x}" for x in ("allreduce", "default", "ada")]
     assert words.count(WORDS[3]) == 4  # the trial of Horovod, and three runs
 
 

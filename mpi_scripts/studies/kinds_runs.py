@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Any
 
 import numpy as np
 import torch
@@ -18,7 +17,7 @@ from results import TUNING_SEED, Results, Row, number
 from torch import nn
 
 from hvd_gossip.balance.shares import divide
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator
 
@@ -76,31 +75,6 @@ class SharingSimulator(Simulator):
             buffer[1:] = buffer[0]
 
 
-class ClippingSimulator(SharingSimulator):
-    """A simulator that clips gradients as a script does: the mean gradient with allreduce, else each replica's own."""
-
-    def __init__(self, *arguments: Any, max_norm: float, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.max_norm = max_norm
-
-    def begin_step(self) -> None:
-        if not self.algorithm.centralized:
-            self.clip()
-        super().begin_step()
-
-    def transform_gradient(self, gradients: Buffers) -> None:
-        super().transform_gradient(gradients)
-        if self.algorithm.centralized:
-            self.clip()
-
-    def clip(self) -> None:
-        """Do for each replica what `torch.nn.utils.clip_grad_norm_` does."""
-        norms = torch.cat(self.gradients.values, dim=1).norm(dim=1, keepdim=True)
-        factors = (self.max_norm / (norms + 1e-6)).clamp(max=1)
-        for values in self.gradients.values:
-            values.mul_(factors)
-
-
 @cache
 def data_of(kind: Kind) -> Data:
     """Return the data of a kind, which are loaded once."""
@@ -133,11 +107,10 @@ def weighted_loss(kind: Kind, model: nn.Module, *batch: torch.Tensor) -> torch.T
 def build_simulator(run: Run, model: nn.Module, replicas: int, is_balanced: bool = False) -> Simulator:
     """Return the simulator for a run."""
     kind = KINDS[run.kind]
-    build = SharingSimulator if kind.max_norm is None else partial(ClippingSimulator, max_norm=kind.max_norm)
     method = {"algorithm": run.algorithm}
     if run.algorithm == FOUR_BITS:
         method = {"algorithm": ALLREDUCE, "compression": FOUR_BITS}
-    return build(
+    return SharingSimulator(
         model,
         replicas,
         partial(OPTIMIZERS[kind.optimizer], lr=run.rate),
@@ -145,6 +118,7 @@ def build_simulator(run: Run, model: nn.Module, replicas: int, is_balanced: bool
         chunk=kind.chunk,
         uneven=kind.has_unused_parameters,
         seed=run.seed,
+        clip_norm=kind.max_norm,
         **method,
     )
 

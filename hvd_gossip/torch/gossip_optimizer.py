@@ -135,8 +135,8 @@ class GossipOptimizer(torch.optim.Optimizer):
 
         A rank that arrives early takes the remaining steps of the others without data, as in `join`.
 
-        The round counter is not reset. An optimizer without a named algorithm switches to "dpsgd" on the new graph, and
-        with `set_graph("auto")` to "gossip".
+        The round counter is not reset. With "auto" or "gossip" as its algorithm, the optimizer runs what these mean
+        with a graph, and `set_graph("auto")` lets it gossip.
 
         Args:
             graph: The graph, as for `DistributedOptimizer`. It is not saved in `state_dict`, which only records the

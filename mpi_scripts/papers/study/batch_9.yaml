@@ -11,6 +11,7 @@ implementations:
   delay_by_one: {algorithm: delay_by_one}
   Ada_corrected: {algorithm: "dpsgd:correct_momentum=true", graph: "ada:over=9"}
   random_ring_corrected: {algorithm: "dpsgd:correct_momentum=true", graph: random_ring}
+  gossip_Ada_dense: {algorithm: gossip, graph: ada}
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
 scales: [96]
 seeds: [1, 2, 3]

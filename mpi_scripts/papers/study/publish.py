@@ -28,6 +28,7 @@ NAMES = {
     "delay_by_one": "delay-by-one",
     "Ada_corrected": "Ada, corrected momentum",
     "random_ring_corrected": "random ring, corrected momentum",
+    "gossip_Ada_dense": "gossip on Ada's dense start",
     "gossip": "gossip (quantized global average)",
 }
 """The name in the manual of each implementation but the baseline."""

@@ -20,6 +20,9 @@ implementations:
   random_ring_corrected:
     algorithm: dpsgd:correct_momentum=true
     graph: random_ring
+  gossip_Ada_dense:
+    algorithm: gossip
+    graph: ada
   gossip:
     algorithm: adaptive_groups:bits=auto,delay=true
 scales:

@@ -415,6 +415,7 @@ def test_ranks_without_a_common_clock_share_all_samples_also_without_the_rank_th
     [
         ("dpsgd", "--on_failure continue", [4, 2]),
         ("dpsgd", "--on_failure continue --lr.on_failure rescale --data.on_failure drop", [4, 2]),
+        ("auto", "--on_failure continue --optimizer.clip_norm 0.2", [4, 2]),
         ("exact_diffusion", "--on_failure continue", [4, 2]),
         ("d2", "--on_failure continue --lr.base 0.01", [4, 2]),
         ("allreduce", "--on_failure continue", [4, 2]),
@@ -439,6 +440,16 @@ def test_ranks_and_simulated_replicas_go_on_alike(python, simulate, tmp_path, al
     assert [len(line["train_loss_replicas"]) for line in lines] == replicas
     replacements = [entry["ranks"] for line in lines for entry in line.get("replacements", [])]
     assert replacements == [[0, 2]] * (len(replicas) - 2)
+
+
+def test_survivors_on_a_graph_go_on_sharing_adams_squares(python, tmp_path):
+    options = ["--graph", "ring", *SMALL, "--epochs", "3", "--optimizer.name", "adamw", "--lr.base", "0.01"]
+    options += ["--on_failure", "continue", "--failures", "2@15,0@20", "--run", tmp_path / "run"]
+    finish(start(0, *MPIRUN, *python, shutil.which("hvd-gossip"), "train", *options)).check()
+    lines = records(tmp_path / "run")
+    assert [len(line["train_loss_replicas"]) for line in lines] == [4, 2, 2]
+    assert lines[-1]["gain"] > 1
+    assert lines[-1]["loss"] < lines[0]["loss"] / 2
 
 
 def test_another_rank_takes_the_place_of_each_that_dies(python, tmp_path):

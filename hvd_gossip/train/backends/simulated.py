@@ -126,7 +126,11 @@ class SimulatedBackend(Backend):
         else:
             no_edges = StaticSchedule(Circulant("no edges", self.replicas, ()))
             mixer = self.sim.mixer
-            alone = IdentityMixer(self.replicas, Traffic()) if algorithm.chooses_groups else MatrixMixer(no_edges)
+            # Shared squares and sketches are global means, which fail too.
+            is_coupled = algorithm.chooses_groups or (
+                algorithm.uses_gain and algorithm.capabilities.averages_every_step
+            )
+            alone = IdentityMixer(self.replicas, Traffic()) if is_coupled else MatrixMixer(no_edges)
             self.sim.mixer = alone
             self._losses.append(self.sim.step(self._loaded))
             self.sim.mixer = mixer

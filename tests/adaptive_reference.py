@@ -87,7 +87,6 @@ def reference(name, nodes, steps, tolerance):
     for t in range(steps):
         used = level if t else top
         g = gradients(x, t)
-        deviations = g - m.mean(0) / (1 - 0.9 ** max(t, 1))
         if name == "sgd":
             m = 0.9 * m + g
             step_size, decayed = 0.05, x
@@ -104,7 +103,7 @@ def reference(name, nodes, steps, tolerance):
             step_size, decayed = 0.03 * gain / (1 - 0.9 ** (t + 1)) / root, x * (1 - 0.03 * 0.1)
         updated = decayed - step_size * m * (1 if name == "sgd" else root / (root + 1e-8))
         excess = float(((x - x.mean(0)) * g).sum()) / n / 2
-        measured.append((used, deviations, excess, -float(g.mean(0) @ (updated - x).mean(0)), mean_loss(x, t)))
+        measured.append((used, g, excess, -float(g.mean(0) @ (updated - x).mean(0)), mean_loss(x, t)))
 
         x = torch.from_numpy(cycle(t, used).matrix().toarray()) @ updated
         sizes.append(cycle.sizes[used])
@@ -113,13 +112,12 @@ def reference(name, nodes, steps, tolerance):
         if t < 2:
             continue
 
-        then, deviations, excess, decrease, current = measured[t - 2]
+        then, g, excess, decrease, current = measured[t - 2]
         if name == "adamw":
-            local = 0.99 * local + 0.01 * per_tensor(deviations.square().mean(0))
-            mean = 0.99 * mean + 0.01 * per_tensor(deviations.mean(0).square())
+            local = 0.99 * local + 0.01 * per_tensor(g.square().mean(0))
+            mean = 0.99 * mean + 0.01 * per_tensor(g.mean(0).square())
             weight = 1 - 0.99 ** (t - 1)
-            ratio = ((local / weight).sqrt() + 1e-8) / ((mean / weight).sqrt() + 1e-8)
-            gain = ratio.pow(1.25 + 0.5 * (1 - weight)).clamp(1, n**0.5)
+            gain = (((local / weight).sqrt() + 1e-8) / ((mean / weight).sqrt() + 1e-8)).pow(1.25).clamp(1, n**0.5)
         progress = 0.995 * progress + decrease
         scale = max(scale, abs(progress))
         limit = tolerance * min(1, scale / 3)

@@ -182,6 +182,7 @@ class StepMonitor:
         self.remedies: Mapping[Remedy, str] = REMEDIES
         self._equally_clipped = 0
         self._waits_for_all = True
+        self._clips_alone = False
         self._open: deque[PendingMaxima] = deque()
         self._readings: list[Reading] = []
         self._loading: deque[float] = deque(maxlen=STEPS)
@@ -210,7 +211,8 @@ class StepMonitor:
             timer.events = accelerator.Stopwatch(tensor.device)
         training.obstacle = self._obstacle or training.obstacle
         self._waits_for_all = waits_for_all
-        if not (waits_for_all or shares_clipping) and training.loader_remedy:
+        self._clips_alone = not (waits_for_all or shares_clipping)
+        if self._clips_alone and training.loader_remedy:
             call_before_clipping(note_max_norm)
         reading = timer.read()
         training.last_step = reading
@@ -271,7 +273,7 @@ class StepMonitor:
 
     def _check_clipping(self, has_same_limit: bool) -> None:
         shares = training.shares
-        if self._waits_for_all or self._ranks.rank or shares is None or self._equally_clipped == CLIPPING_EVIDENCE:
+        if not self._clips_alone or self._ranks.rank or shares is None or self._equally_clipped == CLIPPING_EVIDENCE:
             return
         cancels_weight = has_same_limit and shares.max() >= UNEQUAL_SHARES * shares.min()
         self._equally_clipped = self._equally_clipped + 1 if cancels_weight else 0

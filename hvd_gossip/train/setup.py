@@ -95,7 +95,7 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
         ValueError: values that are impossible or contradict each other, or data that is missing.
     """
     configuration.check_values(config, n)
-    config = choose_graph(configuration.with_method(config, configuration.method_of(config)), n)
+    config = choose_graph(choose_algorithm(config, n) if config.algorithm == AUTO else config, n)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
     task = task or load_task(config, n)

@@ -24,7 +24,7 @@ RECIPE = Recipe(epochs=7, batch_size=11, lr=0.3, weight_decay=0.25, warmup_epoch
 FILLED = (
     ("model", "resnet20", "cnn"),
     ("epochs", 3, 7),
-    ("run", "somewhere", "runs/digits-ring-dpsgd-n4-s1"),
+    ("run", "somewhere", "runs/digits-ring-dpsgd_gain_true-n4-s1"),
     ("data.batch_size", 1, 11),
     ("optimizer.weight_decay", 0.0, 0.25),
     ("optimizer.name", "adam", "sgd"),
@@ -86,7 +86,8 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
         (TrainConfig(graph=""), "expected NAME"),
         (
             TrainConfig(algorithm="dpsdg"),
-            f"unknown algorithm 'dpsdg': expected one of {', '.join(sorted(ALGORITHMS))}; did you mean 'dpsgd'?",
+            f"unknown algorithm 'dpsdg': expected one of {', '.join(sorted([*ALGORITHMS, 'gossip', 'mean']))}; "
+            "did you mean 'dpsgd'?",
         ),
         (
             TrainConfig(algorithm="dpsgd:order=awx"),
@@ -212,8 +213,8 @@ def test_the_recipe_fills_in_what_the_user_left_out(name: str, value: Any, recip
         "optimizer.name": {"lr.scaling": "none", "lr.warmup_from": "zero"},
         "recipe_version": {"lr.scaling": "linear"},
     }.get(name, {})
-    assert found == flat(before) | {"n": 4, "algorithm": found["algorithm"]} | expected
-    assert found["algorithm"] == ("adaptive_groups" if config.graph == "auto" else "dpsgd")
+    assert found == flat(before) | {"n": 4, "algorithm": found["algorithm"], "compression": "none"} | expected
+    assert found["algorithm"] == ("adaptive_groups" if config.graph == "auto" else "dpsgd:gain=true")
     assert nested(config) == before
 
 

@@ -104,18 +104,18 @@ def test_clipped_sgd_ends_within_two_percent_of_allreduce(options):
 
 
 @pytest.mark.parametrize("options", [{"graph": dense_ada(80)}, {"algorithm": FEW_BITS}], ids=str)
-def test_adamw_ends_within_two_percent_of_allreduce(options):
+@pytest.mark.parametrize("clip_norm", [None, 0.3])
+def test_adamw_ends_within_two_percent_of_allreduce(options, clip_norm):
     adamw = partial(optim.AdamW, lr=0.01)
-    expected = loss_of(train(16, adamw, 80, algorithm="allreduce"))
+    expected = loss_of(train(16, adamw, 80, algorithm="allreduce", clip_norm=clip_norm))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert loss_of(train(16, adamw, 80, **options)) < 1.02 * expected
+        assert loss_of(train(16, adamw, 80, clip_norm=clip_norm, **options)) < 1.02 * expected
 
 
 @pytest.mark.parametrize("kind", ["noise", "constant", "rank one", "equal layers", "one spike"])
 def test_a_sketch_keeps_the_norm_of_structured_gradients(kind, monkeypatch):
     monkeypatch.setattr(clipping, "CHUNK", 1 << 16)
-    clipping.signs_on.cache_clear()
     torch.manual_seed(0)
     layers = {
         "noise": [torch.randn(200_000)],
@@ -124,10 +124,15 @@ def test_a_sketch_keeps_the_norm_of_structured_gradients(kind, monkeypatch):
         "equal layers": [torch.randn(1 << 16)] * 8,
         "one spike": [torch.zeros(100_000), torch.ones(1)],
     }[kind]
-    norm = clipping.sketch([layer.reshape(1, -1) for layer in layers], torch.float32).norm()
-    clipping.signs_on.cache_clear()
-    # This is three standard errors.
-    assert norm.item() == pytest.approx(nn.utils.get_total_norm(layers).item(), rel=0.067)
+    values = torch.cat([layer.flatten() for layer in layers])
+    matrices = [layer.reshape(1, -1) for layer in layers]
+    norms = torch.zeros(20)
+    for seed in range(20):
+        signs = 2 * torch.randint(2, (1 << 16,)) - 1
+        monkeypatch.setattr(clipping, "signs_on", lambda device, signs=signs: signs)
+        norms[seed] = clipping.sketch(matrices, torch.float32).norm()
+    # The standard error is 2.2 %, and up to 1.7 times as large if whole chunks are equal.
+    assert (norms / values.norm() - 1).square().mean().sqrt() < 0.05
 
 
 def simulate(folder, *options):

@@ -37,7 +37,7 @@ def results(run):
     ("first", "second", "name"),
     [
         ({}, {"algorithm": "gossip"}, "adaptive_groups"),
-        ({"graph": "ring"}, {"graph": "ring", "algorithm": "gossip"}, "ring-dpsgd"),
+        ({"graph": "ring"}, {"graph": "ring", "algorithm": "dpsgd:gain=true"}, "ring-dpsgd_gain_true"),
         ({"compression": "int4"}, {"compression": "int4", "algorithm": "allreduce"}, "allreduce-int4"),
     ],
     ids=["gossip", "graph", "int4"],
@@ -54,11 +54,11 @@ def test_two_spellings_of_a_method_continue_the_same_run(first, second, name):
     assert results(folder) == whole
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
-def test_an_elastic_run_of_dpsgd_keeps_its_algorithm(algorithm):
+@pytest.mark.parametrize(("algorithm", "expected"), [("auto", "dpsgd"), ("gossip", "gossip")])
+def test_an_elastic_run_of_dpsgd_keeps_its_algorithm_unless_another_is_named(algorithm, expected):
     folder = write_run(Path("run"))
     config = TrainConfig(algorithm=algorithm, run=str(folder), elastic=True)
-    assert run_folder.choose_part(config, 2).algorithm == "dpsgd"
+    assert run_folder.choose_part(config, 2).algorithm == expected
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from graph_specs import GRAPH_SPECS
 
 from hvd_gossip.algorithms import LocalOptimizer, algorithm, momentum_correction
 from hvd_gossip.algorithms.compatibility import Options, check_options
+from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.local_update import Block
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection, share_on
 from hvd_gossip.graphs import FunctionSchedule, ring, schedule, torus
@@ -54,7 +55,9 @@ def test_the_steps_follow_the_equation_and_send_nothing_more(spec, period):
 
 
 @pytest.mark.parametrize(("optimizer", "entry"), [("sgd", "momentum_buffer"), ("adamw", "exp_avg")])
-def test_the_complete_graph_leaves_all_replicas_the_same_momentum(optimizer, entry):
+def test_the_complete_graph_leaves_all_replicas_the_same_momentum(optimizer, entry, monkeypatch):
+    # Late squares would give each replica another denominator in the step.
+    monkeypatch.setattr(optimizer_kinds, "may_delay_second_moments", lambda optimizer: False)
     sim = simulator(optimizer, f"{CORRECTED},gain=true", "complete")
     train(sim, range(5))
     for state in sim.optimizer.state.values():

@@ -80,7 +80,8 @@ def test_large_recipes_fit_the_scales_of_the_papers(name):
 
 
 def test_the_first_version_of_a_large_recipe_is_not_fitted():
-    new, old = (resolve(TrainConfig(recipe_version=version), large_task("cifar10"), 96) for version in (None, 1))
+    configs = [TrainConfig(model="resnet20", recipe_version=version) for version in (None, 1)]
+    new, old = (resolve(config, large_task("cifar10"), 96) for config in configs)
     assert (new.data.batch_size, round(96 * new.lr.base, 6), new.channels_last) == (9, 0.4, True)
     assert (old.data.batch_size, old.lr.base, old.channels_last, old.evaluate) == (128, 0.1, False, "all")
 

@@ -295,7 +295,7 @@ def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
 
 
 def test_a_page_for_a_paper_has_truetype_fonts_and_no_empty_parts_or_paths(tmp_path: Path) -> None:
-    options = {"replicas": None, "init_from": "/home/someone/runs/first", "lr": {"base": 0.01}}
+    options = {"replicas": None, "init_from": "/home/someone/runs/first", "lr": {"base": 0.01, "scaling": "linear"}}
     runs = [write_run(tmp_path / "my runs" / graph, graph=graph, **options) for graph in ("ring", "torus")]
     change_records(runs[0], consensus_distance=(0, 0))
     out = tmp_path / "out"

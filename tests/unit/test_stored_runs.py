@@ -131,7 +131,7 @@ def test_runs_that_an_experiment_has_left_take_the_recipe_of_the_others(enter):
 def test_an_elastic_run_of_the_previous_default_keeps_it_in_its_next_part(enter):
     enter("stored_d3c5e6e")
     part = run_folder.choose_part(TrainConfig(task="characters", run="characters", elastic=True), 3)
-    assert (part.run, setup.keep_algorithm(part, 3).algorithm) == ("characters-part2", "dpsgd")
+    assert (part.run, setup.choose_algorithm(part, 3).algorithm) == ("characters-part2", "dpsgd")
 
 
 def test_runs_that_an_experiment_has_left_keep_the_previous_default(enter):

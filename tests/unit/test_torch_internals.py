@@ -245,7 +245,7 @@ def test_call_before_clipping(monkeypatch):
     weight = nn.Parameter(torch.zeros(1))
     weight.grad = torch.tensor([4.0])
     seen = []
-    internals.call_before_clipping(lambda parameters, limit: seen.extend(p.grad.item() for p in parameters))
+    internals.call_before_clipping(lambda parameters, *_: seen.extend(p.grad.item() for p in parameters))
     nn.utils.clip_grad_norm_(weight, 2.0)
     nn.utils.clip_grads_with_norm_([weight], 1.0, torch.tensor(2.0))
     assert [*seen, weight.grad.item()] == pytest.approx([4, 2, 1], rel=1e-5)
@@ -281,7 +281,9 @@ def test_a_patch_that_does_not_fit_gives_one_line(target, patch, arguments, chan
     assert len(caught) == 1
 
 
-def test_step_hooks():
+def test_step_hooks(monkeypatch):
+    # The DDP hook of another test may have registered a hook for all optimizers.
+    monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks", {})
     optimizer = torch.optim.SGD([torch.zeros(1)])
     order = []
     assert internals.has_step_hooks(optimizer) == (False, False)

@@ -44,7 +44,7 @@ def clip_factor(norm: Tensor, limit: float | Tensor) -> Tensor:
 @cache
 def signs_on(device: torch.device) -> Tensor:
     """Return random signs, which are the same in all processes."""
-    bits = generator("signs of a sketch", 0).randint(2, size=CHUNK + SUMS, dtype=np.int8)
+    bits = generator("signs of a sketch", 0).randint(2, size=CHUNK, dtype=np.int8)
     with torch.inference_mode(False):
         return accelerator.to_device(torch.from_numpy(2 * bits - 1), device)
 
@@ -79,9 +79,13 @@ def sketch(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
     sums = matrices[0].new_zeros(rows, SUMS, dtype=dtype)
     for index, (pieces, length) in enumerate(chunks_of(matrices)):
         values = torch.cat([*pieces, pieces[0].new_zeros(rows, -length % SUMS)], dim=1)
-        # The shift gives each chunk other signs, so that similar layers do not add up.
-        values *= signs_on(values.device).narrow(0, index % SUMS, values.shape[1])
-        sums += values.view(rows, -1, SUMS).sum(dim=1, dtype=dtype)
+        signs = signs_on(values.device)
+        values *= signs[: values.shape[1]]
+        own = values.view(rows, -1, SUMS).sum(dim=1, dtype=dtype)
+        if index:
+            # Further signs for each chunk keep similar layers from adding up.
+            own *= signs.narrow(0, index * SUMS % CHUNK, SUMS)
+        sums += own
     return sums
 
 

@@ -2,8 +2,11 @@
 
 An optimizer such as Adam divides by the size of the local gradient, which holds n times the noise variance of the mean
 gradient. The mean of n replicas then moves up to `sqrt(n)` times more slowly than the model of allreduce. For each
-tensor, `gain = sqrt(mean_i |g_i|^2 / |mean_i g_i|^2)`, with both terms averaged over time. Where the
-second moments have floors, these account for the momentum, so g stands for the gradient minus the mean momentum.
+tensor, `gain = sqrt(mean_i |g_i|^2 / |mean_i g_i|^2)`, with both terms averaged over time.
+
+If each replica clips its own gradient, the mean of these shrinks as the noise grows, while allreduce's clipped gradient
+keeps its length. Averages over time then lag behind. So g stands for the gradient minus the mean momentum there, which
+leaves out the large common part of the first steps; the floors of the second moments account for that part.
 
 Source: Johnson et al., AdaScale SGD: A User-Friendly Algorithm for Distributed Training (2020), arXiv:2007.05105, uses
 the same ratio to scale the learning rate of centralized SGD.
@@ -23,9 +26,9 @@ DECAY = 0.99
 POWER_WITH_FLOORS = 1.25
 """The largest gradients of a tensor decide its ratio, and most others are noisier. Where floors of the second moments
 hold back the former, the gain is raised to this power to suit the latter."""
-EARLY_POWER = 0.5
-"""The power begins this much higher, and falls as the running means fill. In the first steps, a few gradients are far
-larger than the rest. A power that stayed high would make some models unstable near their highest learning rate."""
+CLIPPED_POWER = 0.5
+"""While replicas clip their own gradients, the power begins this much higher, and falls as the running means fill. A
+power that stayed high would make some models unstable near their highest learning rate."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
 
@@ -64,6 +67,7 @@ class Gains:
         steps: int,
         replicas: int,
         has_floors: bool = False,
+        is_clipped: bool = False,
     ) -> None:
         """Take a measurement into account.
 
@@ -74,6 +78,7 @@ class Gains:
             steps: the number of steps that the measurement stands for.
             replicas: their number.
             has_floors: whether the shared squares have floors.
+            is_clipped: whether the replicas clip their own gradients.
         """
         self.extend(positions[-1] + 1)
         moments = np.array([self.moments[position] for position in positions])
@@ -82,7 +87,7 @@ class Gains:
         local, mean = np.sqrt(moments[:, :2] / moments[:, 2:]).T + epsilons
         ratios = local / np.maximum(mean, 1e-150)
         # Independent noise gives sqrt(n). More is measured only where the gradients of the replicas cancel out.
-        powers = POWER_WITH_FLOORS + EARLY_POWER * (1 - moments[:, 2]) if has_floors else 1
+        powers = POWER_WITH_FLOORS + is_clipped * CLIPPED_POWER * (1 - moments[:, 2]) if has_floors else 1
         gains = np.clip(ratios**powers, 1, replicas**0.5)
         gains[gains < 1 + TOLERANCE] = 1
         for position, gain, row in zip(positions, gains.tolist(), moments.tolist(), strict=True):

@@ -42,6 +42,10 @@ __all__ = ["Block", "Feedback", "initial_state"]
 MAX_GAP, STEPS_PER_GAP = 7, 48
 """The gaps between measurements are random, so that no period can alias them. Their limit starts at one step, since
 training changes fastest in the beginning, and grows by one after so many steps."""
+CLIPPED = 0.95
+"""Adam's gradients count as clipped once clipping shrinks them by this factor on average."""
+PROMPT_STEPS = 4
+"""With clipping, this many first steps wait for their own measurement. A short run does not make up for a late gain."""
 GRAPH_FLOOR = 8
 """On a graph, floors assume that a momentum is as free of noise as the mean of this many replicas."""
 
@@ -312,10 +316,10 @@ class Feedback:
             by_update=[optimizer_kinds.orthogonalizes(optimizer, p) for p in parameters],
             run=self.controller.delays.run if self.controller else 0,
             reports_jumps=bool(self.bits),
-            has_momenta=self.second_moments.has_floors,
+            has_momenta=self._is_clipped,
         )
         gradients = [None] * len(trained) if skips else effective_gradients(optimizer, trained)
-        momenta = self._momenta(optimizer, trained, block) if self.second_moments.has_floors else None
+        momenta = self._momenta(optimizer, trained, block) if measurement.has_momenta else None
         self.measurements.before_update(measurement, parameters, gradients, rows, momenta)
 
     def _momenta(self, optimizer: torch.optim.Optimizer, trained: list[Trained], block: int) -> Momenta:
@@ -350,17 +354,31 @@ class Feedback:
         if measurement := self.measurements.complete(blocks):
             self._start_sum(measurement)
         self._count_step()
+        if self.state.step == 0 and self.second_moments.has_floors:
+            self._find_clipping()
         for measurement, mean in self.measurements.take_due(self._last_due_step, self.traffic):
             if measurement.reports_jumps:
                 self.averages.receive(measurement.step, mean[-1])
-                mean = mean[:-1]
-            if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean, measurement.has_momenta):
+            if estimates := estimates_of(measurement, mean):
                 self._use(measurement, estimates)
         self.loss = None
         self._shrinkage = None
         self.state.step += 1
 
+    @property
+    def _is_clipped(self) -> bool:
+        """Whether replicas with floors clip their own gradients, which changes the rule for their gain."""
+        return self.second_moments.has_floors and self.clipping.shrinkage < CLIPPED
+
+    def _find_clipping(self) -> None:
+        """Learn at once whether the first step was clipped. It has waited for all ranks anyway."""
+        for measurement, pending in self.measurements.pending:
+            if estimates := estimates_of(measurement, pending.wait()):
+                self.clipping.shrinkage = estimates.shrinkage
+
     def _last_due_step(self) -> int:
+        if self.state.step < PROMPT_STEPS and self._is_clipped:
+            return self.state.step
         return self.state.step - (self.controller.lag if self.controller else LAG)
 
     def _start_sum(self, measurement: Measurement) -> None:
@@ -376,7 +394,7 @@ class Feedback:
 
     def note_clipping(self, optimizer: torch.optim.Optimizer, factors: Tensor) -> None:
         """Note that clipping has multiplied the local replicas' gradients of this step by these factors."""
-        if optimizer_kinds.is_linear(optimizer):
+        if optimizer_kinds.is_linear(optimizer) or self.is_coupled:
             # A gradient that has overflowed is skipped, not clipped.
             self._shrinkage = factors.where(factors > 0, 1).mean()
 
@@ -404,18 +422,24 @@ class Feedback:
         state = self.state
         steps = max(1, measurement.step - state.last_used)
         state.last_used = measurement.step
-        state.excess = estimates.excess
+        # Clipping would make changes of the loss look smaller than they are. Adam's tolerance was chosen with that.
+        unit = 1.0 if measurement.epsilons else estimates.shrinkage
+        state.excess = estimates.excess / unit
         self.clipping.update(estimates.shrinkage, measurement.lengths @ estimates.gradients, steps, self.size)
-        if measurement.epsilons:
+        has_floors = self.second_moments.has_floors
+        # A clipped step that was sampled without the momenta would dominate the running means for long.
+        lacks_momenta = has_floors and estimates.shrinkage < CLIPPED and not measurement.has_momenta
+        if measurement.epsilons and not lacks_momenta:
             by_update = np.array(measurement.by_update)
             squares = np.where(by_update[:, None], estimates.updates, estimates.deviations)
             epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
-            self.gains.update(measurement.positions, squares, epsilons, steps, self.size, measurement.has_momenta)
+            is_clipped = measurement.has_momenta
+            self.gains.update(measurement.positions, squares, epsilons, steps, self.size, has_floors, is_clipped)
         if self.controller:
             if estimates.shrinkage < 1:
                 self.controller.require_precision()
             self.controller.observe(
-                measurement.level, estimates.excess, estimates.decrease, steps, measurement.run, estimates.loss
+                measurement.level, state.excess, estimates.decrease / unit, steps, measurement.run, estimates.loss
             )
 
     def summary(self) -> dict[str, Any]:
@@ -479,6 +503,12 @@ class Feedback:
             self.controller.load_state_dict(state["controller"])
             self._replace_averages()
             self.averages.load_state_dict(state)
+
+
+def estimates_of(measurement: Measurement, mean: np.ndarray) -> statistics.Estimates | None:
+    """Return what the mean of a measurement shows, or None if it is not finite."""
+    values = mean[:-1] if measurement.reports_jumps else mean
+    return statistics.sampler(tuple(measurement.lengths)).estimates(values, measurement.has_momenta)
 
 
 def initial_state(size: int) -> dict[str, Any]:

@@ -123,8 +123,8 @@ class Sampler:
         g_squares, u_squares = mean[length:-3].reshape(2, -1)
         product, has_data, clipped = mean[-3:].tolist()
         shrinkage = max(1 - clipped, MIN_SHRINKAGE)
-        # Clipped gradients, and replicas without a batch, would make changes of the loss look smaller than they are.
-        unit = shrinkage * (has_data or 1.0)
+        # Replicas without a batch would make changes of the loss look smaller than they are.
+        unit = has_data or 1.0
         gradients = deviations = self._mean_squares(g_squares, g)
         if has_momenta:
             # The variance between the replicas stays the same.
@@ -137,7 +137,7 @@ class Sampler:
             excess=float(product - g * x @ self._weights) / 2 / unit,
             decrease=-float(g * u @ self._weights) / unit,
             shrinkage=shrinkage,
-            loss=float(losses.sum()) / (has_data or 1.0),
+            loss=float(losses.sum()) / unit,
         )
 
     def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:

@@ -13,7 +13,6 @@ from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import is_named
-from hvd_gossip.algorithms.feedback.optimizer_kinds import is_linear
 from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.notices import describe_method
@@ -372,7 +371,7 @@ class OptimizerRunner:
         self.parameters.set_averaged(self._world.size > 1 and not algorithm.centralized)
         self.backward_passes.follow(self.algorithm)
         self._engine_class = self._engine_class_for(algorithm)
-        if self.algorithm.uses_gain and is_linear(self.optimizer):
+        if self.algorithm.uses_gain:
             self.gradient_probe.watch_clipping()
 
     def _engine_class_for(self, method: Algorithm) -> type[Engine]:

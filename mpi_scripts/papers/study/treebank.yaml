@@ -4,9 +4,8 @@ folder: runs/treebank
 implementations:
   allreduce: {algorithm: allreduce}
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
-  Ada: {algorithm: dpsgd, graph: "ada:over=3"}
-  ring: {algorithm: dpsgd, graph: ring}
-  Ada_gain: {algorithm: "dpsgd:gain=true", graph: "ada:over=3"}  # compensates for clipping on each replica
+  Ada: {graph: "ada:over=3"}
+  ring: {graph: ring}
 scales: [24]
 seeds: [1]
 learning_rates: [0.64]

@@ -207,9 +207,10 @@ class MixingEngine(Runner, Engine):
             raise
 
     def _before_update(self, skips: bool = False) -> None:
+        factors = None
         if self._clipping and self._shares_clipping:
             factors = self._clipping.apply(self.mixer, skips)
-        else:
+        elif self.feedback and self.feedback.is_measured:
             factors = own_factor(self._runner.gradient_probe)
         if self.feedback:
             if factors is not None:

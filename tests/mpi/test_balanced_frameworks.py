@@ -98,7 +98,8 @@ def test_a_model_that_ignores_the_count_of_tokens_trains_as_with_equal_shares():
     torch.testing.assert_close(*results)
 
 
-def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock):  # noqa: F811
+@pytest.mark.parametrize(("optim", "power"), [("adamw_torch", 0.5), ("sgd", 0)])
+def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock, optim, power):  # noqa: F811
     from hvd_gossip.torch.transformers import BalancedTrainer, GossipTrainer
 
     class Unequal(BalancedTrainer, GossipTrainer):
@@ -106,13 +107,15 @@ def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock):
             clock.seconds += len(inputs["labels"]) * (1, 3)[hvd.rank()]
             return super().compute_loss(model, inputs, **options)
 
-    options = arguments(gradient_accumulation_steps=4, max_steps=14, save_strategy="no", max_grad_norm=0.01)
+    options = arguments(
+        gradient_accumulation_steps=4, max_steps=14, save_strategy="no", max_grad_norm=0.01, optim=optim
+    )
     trainer = Unequal(tiny_gpt2(), options, train_dataset=TEXTS * 20)
     limits = []
     trainer.accelerator.clip_grad_norm_ = lambda parameters, limit: limits.append(limit) or torch.ones(())
     trainer.train()
     assert trainer.loader.shares == [6, 2]
-    assert [limits[0], limits[-1]] == pytest.approx([0.01, 0.01 * (1.5, 0.5)[hvd.rank()] ** 0.5])
+    assert [limits[0], limits[-1]] == pytest.approx([0.01, 0.01 * (1.5, 0.5)[hvd.rank()] ** power])
     assert options.max_grad_norm == 0.01
 
 

@@ -141,7 +141,6 @@ def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_sca
             nn.utils.clip_grad_norm_(weight, 1.5)
             scaler.step(optimizer)
             scaler.update()
-        assert hvd.size() == 1 or 1.2 < optimizer.gossip.feedback.gain < 1.4
         return weight
 
     torch.testing.assert_close(trained(True), trained(False))

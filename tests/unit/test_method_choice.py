@@ -135,6 +135,13 @@ def test_a_sketch_keeps_the_norm_of_structured_gradients(kind, monkeypatch):
     assert (norms / values.norm() - 1).square().mean().sqrt() < 0.05
 
 
+def test_only_clipping_changes_the_rule_for_adams_gain():
+    adamw = partial(optim.AdamW, lr=0.01)
+    plain, unreached, clipped = (train(16, adamw, 3, clip_norm=limit).feedback.gain for limit in (None, 100.0, 0.3))
+    assert plain == unreached
+    assert clipped > plain
+
+
 def simulate(folder, *options):
     main(["simulate", "-n=4", "--epochs=1", "--data.fraction=0.2", f"--run={folder}", *options])
     return yaml.safe_load((folder / "config.yaml").read_text())["algorithm"]

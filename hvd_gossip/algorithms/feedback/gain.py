@@ -26,7 +26,7 @@ DECAY = 0.99
 POWER_WITH_FLOORS = 1.25
 """The largest gradients of a tensor decide its ratio, and most others are noisier. Where floors of the second moments
 hold back the former, the gain is raised to this power to suit the latter."""
-CLIPPED_POWER = 0.5
+CLIPPED_POWER = 1.0
 """While replicas clip their own gradients, the power begins this much higher, and falls as the running means fill. A
 power that stayed high would make some models unstable near their highest learning rate."""
 TOLERANCE = 1e-4

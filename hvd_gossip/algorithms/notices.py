@@ -80,7 +80,7 @@ def describe_mean(optimizer: torch.optim.Optimizer, compression: object, spans_n
             text += '; Muon amplifies quantization errors, so compression="bf16" can give a slightly lower loss'
         return text
     if is_auto(compression):
-        return 'averaging gradients exactly, since all ranks are on one node; compression="int4" forces 4 bits'
+        return 'averaging gradients exactly, since all ranks are on one node; compression int4 forces 4 bits'
     how = "exactly" if compression is None else f"in {str(compression).removeprefix('torch.')}"
     if needs_exact_means(optimizer):
         if compression is None:
@@ -95,7 +95,7 @@ def describe_gain(method: Method, optimizer: torch.optim.Optimizer) -> str:
     if optimizer_kinds.normalizes(optimizer):
         return f"updates of {name} are scaled to the length that allreduce would give"
     if method.shares_clipping:
-        return f"clipping by norm acts on the mean gradient, and updates of {name} need no scaling"
+        return f"updates of {name} need no scaling, and any clip_grad_norm_ acts on the mean gradient"
     if optimizer_kinds.is_linear(optimizer):
         return f"updates of {name} are scaled only if gradients are clipped"
     return (

@@ -213,7 +213,7 @@ def test_adams_squares_arrive_a_step_late_on_a_graph():
         ({}, "algorithm mean; averaging gradients exactly"),
         ({"algorithm": "mean", "compression": "int4"}, "algorithm mean; averaging gradients in 4 bits"),
         (ALLREDUCE, "algorithm allreduce"),
-        (ON_GRAPHS[0], "algorithm dpsgd:gain=true on graph ring; clipping by norm acts on the mean gradient"),
+        (ON_GRAPHS[0], "algorithm dpsgd:gain=true on graph ring; updates of SGD need no scaling"),
         (ON_GRAPHS[1], "algorithm gossip on graph ring;"),
     ],
     ids=str,

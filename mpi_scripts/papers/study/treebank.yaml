@@ -4,6 +4,7 @@ folder: runs/treebank
 implementations:
   allreduce: {algorithm: allreduce}
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
+  Ada_dense: {graph: ada}
   Ada: {graph: "ada:over=3"}
   ring: {graph: ring}
 scales: [24]

@@ -4,13 +4,12 @@ implementations:
     algorithm: allreduce
   gossip:
     algorithm: adaptive_groups:bits=auto,delay=true
+  Ada_dense:
+    graph: ada
   Ada:
     graph: "ada:over=3"
   ring:
     graph: ring
-  Ada_gain:
-    algorithm: dpsgd:gain=true
-    graph: "ada:over=3"
 scales:
 - 24
 seeds:

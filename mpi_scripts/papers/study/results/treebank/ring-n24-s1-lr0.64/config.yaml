@@ -1,7 +1,7 @@
 task: wikitext2
 model: lstm_small
 graph: ring
-algorithm: dpsgd
+algorithm: dpsgd:gain=true
 allreduce_backend: horovod
 compression: none
 overlap: false
@@ -46,6 +46,7 @@ lr:
   base: 0.64
   scaling: linear
   warmup_epochs: 0.25
+  warmup_from: base
   decay: cosine
   milestones:
   - 0.5
@@ -68,4 +69,5 @@ checkpoint_gap: 10.0
 precision: auto
 channels_last: false
 compile: false
-recipe_version: 2
+recipe_version: 3
+extension: null

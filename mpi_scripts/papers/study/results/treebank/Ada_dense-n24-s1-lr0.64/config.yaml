@@ -1,6 +1,6 @@
 task: wikitext2
 model: lstm_small
-graph: ada:over=3
+graph: ada:k0=23,over=3
 algorithm: dpsgd:gain=true
 allreduce_backend: horovod
 compression: none
@@ -21,7 +21,7 @@ merge: false
 epochs: 3
 n: 24
 seed: 1
-run: runs/treebank/Ada_gain-n24-s1-lr0.64
+run: runs/treebank/Ada_dense-n24-s1-lr0.64
 device: auto
 progress: none
 data:
@@ -46,6 +46,7 @@ lr:
   base: 0.64
   scaling: linear
   warmup_epochs: 0.25
+  warmup_from: base
   decay: cosine
   milestones:
   - 0.5
@@ -68,4 +69,5 @@ checkpoint_gap: 10.0
 precision: auto
 channels_last: false
 compile: false
-recipe_version: 2
+recipe_version: 3
+extension: null

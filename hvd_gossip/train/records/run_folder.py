@@ -144,7 +144,8 @@ def check_same_run(path: Path, new: dict[str, Any]) -> None:
             "upgrade hvd_gossip."
         )
     if different := configuration.differences(old, configuration.flat(new)):
-        if old.get("n") != new["n"] and len(different) == 1:
+        # The start of the warmup follows from the number of replicas.
+        if old.get("n") != new["n"] and all(text.startswith(("n:", "lr.warmup_from:")) for text in different):
             raise ValueError(
                 f"{path.parent} was trained with {old.get('n')} replicas, but this job has {new['n']}. Use the "
                 f"original number, or add --elastic true to continue with {new['n']}."

@@ -29,11 +29,12 @@ __all__ = [
     "choose_method",
     "method_to_continue",
     "needs_exact_means",
+    "stored_name",
 ]
 
 ON_GRAPH = "dpsgd:gain=true"
 """D-PSGD with allreduce's step sizes."""
-PRECEDENCE = (ON_GRAPH, FEW_BITS, AdaptiveGroups.name, GOSSIP, Fallback.name, MeanGradients.name)
+PRECEDENCE = (DPSGD.name, ON_GRAPH, FEW_BITS, AdaptiveGroups.name, GOSSIP, Fallback.name, MeanGradients.name)
 """What a loaded state can ask for. If the states of ranks differ, all of them take the first of these."""
 
 
@@ -199,6 +200,11 @@ def needs_exact_means(optimizer: torch.optim.Optimizer) -> bool:
     return any("lbfgs" in kind.__name__.lower() for kind in type(optimizer).__mro__)
 
 
+def stored_name(algorithm: Algorithm) -> str:
+    """Return the name under which a state records its algorithm."""
+    return ON_GRAPH if algorithm.name == DPSGD.name and algorithm.uses_gain else algorithm.name
+
+
 def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None:
     """Return the entry of `PRECEDENCE` that a saved state asks for, or None if the optimizer decides."""
     method = state.get("method", Allreduce.name)
@@ -207,9 +213,12 @@ def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None
     if method in (Fallback.name, MeanGradients.name):
         # Frameworks save and load a state before the first step, and the script may still set `normalizes_gradients`.
         return method if state.get("step_count") else None
-    # Of the two kinds of D-PSGD, only gossip's has a state of its own.
-    if method == DPSGD.name and (state.get("algorithm") or not request.is_gossip):
-        return ON_GRAPH
+    if method in (DPSGD.name, ON_GRAPH) and not request.is_gossip:
+        # With a graph, the arguments have already chosen the step sizes.
+        return method if request.is_open else None
+    # Only the momentum correction has a state of its own.
+    if method == ON_GRAPH and state.get("algorithm"):
+        return method
     # The replicas of all other methods differ, so they go on gossiping.
     controller = (state.get("feedback") or {}).get("controller")
     if not controller or not controller["round"]:

@@ -11,7 +11,7 @@ from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
 from hvd_gossip.algorithms.feedback.loop import Feedback
-from hvd_gossip.algorithms.method_choice import Method
+from hvd_gossip.algorithms.method_choice import Method, stored_name
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
@@ -194,7 +194,7 @@ class Runner(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters and the algorithm's state."""
-        method = self.requested_algorithm.name
+        method = stored_name(self.requested_algorithm)
         return {"step_count": self.step_count, "epoch": self.epoch, "algorithm": self._state.pack(), "method": method}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -140,7 +140,6 @@ class Simulator(Runner):
             lacks_momentum=not has_momentum(self.optimizer),
         )
         check_options(method, options)
-        warn_of_short_steps(method, self.optimizer, n)
         if not method.centralized:
             check_drift(method, self._schedule(), options.momentum)
         self._has_stepped = False
@@ -171,6 +170,7 @@ class Simulator(Runner):
             feedback = Feedback(self.n, SimulatedMeans(self.n), algorithm.asynchronous)
             feedback.averages.slots = self.stack.layout.slots
         self._use_method(self.method, feedback)
+        warn_of_short_steps(algorithm, self.optimizer, self.n)
 
     @property
     def epoch(self) -> int:

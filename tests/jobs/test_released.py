@@ -54,7 +54,7 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
     job = run(2, folder / "script.py", folder / "script").check()
     for found, then in zip(json.loads(job.out), expected, strict=True):
         assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-6)
-    assert "hvd_gossip: algorithm dpsgd, since" in job.err and "'dpsgd:gain=true'" in job.err
+    assert "hvd_gossip: algorithm dpsgd on graph exponential" in job.err and "'dpsgd:gain=true'" in job.err
 
 
 @pytest.mark.parametrize(

@@ -104,24 +104,29 @@ def test_the_report_names_a_norm_that_one_rank_reads_alone(run, step):
     assert "optimizer.step" not in line
 
 
+def complaints(job):
+    """Return what a successful job has printed to stderr, apart from the names of its methods."""
+    return [line for line in job.check().err.splitlines() if not line.startswith("hvd_gossip: algorithm ")]
+
+
 def test_an_old_wait_in_a_freed_optimizer_is_no_deadlock(run):
-    assert run(2, SCRIPTS / "late_with_two_optimizers.py").check().err == ""
+    assert complaints(run(2, SCRIPTS / "late_with_two_optimizers.py")) == []
 
 
 def test_ranks_may_be_slow_while_collectives_are_unfinished(run):
-    assert run(3, SCRIPTS / "slow_beside_collectives.py").check().err == ""
+    assert complaints(run(3, SCRIPTS / "slow_beside_collectives.py")) == []
 
 
 @pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("n", [2, 4])
 def test_ranks_that_come_late_or_end_early_are_no_failure(run, n):
     """They compute for longer than others wait before they are inspected, and join, end and stop at different times."""
-    assert run(n, SCRIPTS / "late_ranks.py").check().err == ""
+    assert complaints(run(n, SCRIPTS / "late_ranks.py")) == []
 
 
 @pytest.mark.parametrize("first", ["all", "some"])
 def test_some_ranks_and_all_ranks_take_turns(run, first):
-    assert run(4, SCRIPTS / "takes_turns.py", first).check().err == ""
+    assert complaints(run(4, SCRIPTS / "takes_turns.py", first)) == []
 
 
 def test_a_global_average_of_a_step_is_not_taken_for_another_operation(run):

@@ -157,7 +157,7 @@ def test_the_first_step_names_the_method_once(caplog):
 
 
 def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save():
-    old = Script(algorithm="dpsgd:gain=true")
+    old = Script(algorithm="dpsgd")
     old.train(range(5))
     saved = old.save()
     del saved[1]["hvd_gossip"]["method"]
@@ -166,6 +166,14 @@ def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save()
     new.load(between.save())
     assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
     assert new.gossip.requested_algorithm.name == "dpsgd"
+
+
+def test_a_state_keeps_allreduces_step_sizes_on_the_automatic_graph():
+    old = Script(algorithm="dpsgd:gain=true")
+    old.train(range(5))
+    new = Script(algorithm="auto")
+    new.load(old.save())
+    assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
 
 
 @pytest.mark.parametrize(("graph", "expected"), [({}, "adaptive_groups"), ({"graph": "ring"}, "dpsgd")], ids=str)

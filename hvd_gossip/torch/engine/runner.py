@@ -14,8 +14,8 @@ from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import is_named
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.method_choice import Method
-from hvd_gossip.algorithms.notices import describe_method
+from hvd_gossip.algorithms.method_choice import Method, stored_name
+from hvd_gossip.algorithms.notices import describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
 from hvd_gossip.comm.collectives.joined_steps import (
@@ -359,6 +359,8 @@ class OptimizerRunner:
             self._check_switch(method)
             self._set_method(method)
             self.names_method = self._world.size > 1
+            if self._world.rank == 0:
+                warn_of_short_steps(method.algorithm, self.optimizer, self._world.size)
 
     def _check_switch(self, method: Method) -> None:
         if self.requested_algorithm.centralized and not method.algorithm.centralized:
@@ -434,7 +436,7 @@ class OptimizerRunner:
         if self._running != self.method and self._loaded:
             state = {"algorithm": None, **self._loaded}
         # The script may have set `normalizes_gradients` since the method was chosen.
-        method = self._choice.method(self.user_optimizer).algorithm.name
+        method = stored_name(self._choice.method(self.user_optimizer).algorithm)
         state |= {"step_count": self.step_count, "epoch": self.epoch, "method": method}
         state |= self.mixers.state_dict() | self.parameters.state_dict() | self.graph_progress.state_dict()
         return mark_as_mean(state) if is_of_mean else state

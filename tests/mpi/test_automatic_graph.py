@@ -38,7 +38,7 @@ def graph_of(optimizer):
 
 def test_one_node_trains_as_on_the_exponential_graph(here, caplog):
     parameters_equal(trained(here, 3)[0], trained(here, 3, graph="exponential")[0], exact=True)
-    assert "on graph" not in caplog.text
+    assert ("on graph exponential" in caplog.text) == (here.size > 1 and here.rank == 0)
 
 
 def test_several_nodes_have_one_peer_and_are_told_so(here, on_nodes, caplog):

@@ -117,7 +117,7 @@ def test_pairs_that_disagree(here):
 @pytest.mark.parametrize(
     ("odd", "message"),
     [
-        ({"algorithm": "allreduce", "allreduce_backend": "mpi"}, "algorithm differs between ranks: rank 0 has dpsgd"),
+        ({"algorithm": "allreduce", "allreduce_backend": "mpi"}, "algorithm differs between ranks: rank 0 has auto"),
         ({"algorithm": "dpsgd:order=awc"}, "algorithm differs between ranks"),
         ({"algorithm": "d2", "graph": "ring:weights=lazy"}, "algorithm differs between ranks"),
         ({"compression": hvd.Compression.bf16}, "compression differs between ranks: rank 0 has None"),

@@ -76,10 +76,12 @@ def test_an_optimizer_without_momentum_is_refused_on_every_rank():
 
 @pytest.mark.ranks(4, reason="whether a graph diverges depends on the number of ranks")
 @pytest.mark.parametrize("graph", ["ring", "random_matching"])
-def test_decentlam_warns_on_rank_0_of_a_graph_on_which_it_diverges(graph, recwarn):
+def test_decentlam_is_refused_on_a_graph_on_which_it_diverges(graph):
     optimizer = torch.optim.SGD(build_model().parameters(), lr=0.1, momentum=0.95)
-    hvd.DistributedOptimizer(optimizer, algorithm="decentlam", graph=graph)
     if graph == "ring":
-        assert not recwarn
-        optimizer.set_graph("random_matching")
-    assert ["diverges on graph" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+        hvd.DistributedOptimizer(optimizer, algorithm="decentlam", graph=graph)
+        with pytest.raises(ValueError, match="diverges on graph"):
+            optimizer.set_graph("random_matching")
+    else:
+        with pytest.raises(ValueError, match="diverges on graph"):
+            hvd.DistributedOptimizer(optimizer, algorithm="decentlam", graph=graph)

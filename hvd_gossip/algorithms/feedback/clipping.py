@@ -98,7 +98,8 @@ def report(sketches: Tensor, norms: Tensor, limit: float | Tensor) -> Tensor:
         limit: the largest norm.
     """
     ones = torch.ones_like(norms)
-    numbers = torch.stack([sketches.norm(dim=1), norms, ones * limit, ones], dim=1)
+    # Unlike norms, their squares add up over shards and replicas in either order.
+    numbers = torch.stack([sketches.square().sum(dim=1), norms.square(), ones * limit, ones], dim=1)
     reports = torch.cat([sketches, numbers], dim=1)
     return reports.where(numbers.isfinite().all(dim=1, keepdim=True), 0)
 
@@ -113,11 +114,11 @@ def common_factors(means: Tensor, add_shards: Callable[[Tensor], object] = id) -
         means: the mean of all replicas' reports, `[rows, REPORT_LENGTH]`.
         add_shards: sums a tensor in place over the ranks that hold the shards of a replica.
     """
-    own, norm, limit, part = means[:, SUMS:].unbind(dim=1)
-    squares = torch.stack([means[:, :SUMS].norm(dim=1), own]).square()
+    own_square, norm_square, limit, part = means[:, SUMS:].unbind(dim=1)
+    squares = torch.stack([means[:, :SUMS].square().sum(dim=1), own_square])
     add_shards(squares)
-    ratio = (squares[0] / squares[1]).sqrt()
-    return clip_factor(ratio * norm, limit / part).nan_to_num(1.0)
+    norm = (squares[0] / squares[1] * norm_square).sqrt()
+    return clip_factor(norm, limit / part).nan_to_num(1.0)
 
 
 @dataclass

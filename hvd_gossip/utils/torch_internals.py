@@ -61,6 +61,7 @@ __all__ = [
     "has_step_hooks",
     "has_unscaled",
     "is_called_by_checkpoint",
+    "is_compiling_full_graph",
     "is_creating_optimizer_state",
     "is_flattening_optimizer_state",
     "is_fsdp1_parameter",
@@ -70,6 +71,7 @@ __all__ = [
     "local_tensor",
     "main_frame",
     "make_subclass",
+    "mark_as_constant",
     "mark_step_as_called",
     "mark_step_as_wrapped",
     "may_break_graph",
@@ -204,6 +206,7 @@ def skip_compilation(function: Callable[..., Any]) -> None:
     skip_code(function.__code__)
 
 
+@mark_as_constant
 def is_compiling_full_graph() -> bool:
     """Return whether the code that Dynamo is tracing allows no graph break. Call this only during compilation."""
     return sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx().one_graph
@@ -339,14 +342,9 @@ def mark_step_as_called(optimizer: Any) -> None:
     optimizer._opt_called = True
 
 
-@mark_as_constant
-def is_in_full_graph() -> bool:
-    return is_compiling_full_graph()
-
-
 def may_break_graph() -> bool:
     """Return whether the caller may run code that `torch.compile` cannot trace, such as a wait for other ranks."""
-    return not (torch.compiler.is_compiling() and is_in_full_graph())
+    return not (torch.compiler.is_compiling() and is_compiling_full_graph())
 
 
 @functools.cache

@@ -73,8 +73,10 @@ def test_a_recipe_for_files_limits_the_rate_of_every_model(name):
         assert of_task.for_model(model).lr <= of_task.for_model(model).max_lr
 
 
-def test_a_stored_run_keeps_the_rate_that_all_models_shared():
+def test_a_stored_run_keeps_the_rate_that_all_models_shared(monkeypatch):
     task = load("python_topics")
+    # The fitted batch size depends on the length of the text, which differs between versions of Python.
+    monkeypatch.setattr(type(task.train), "__len__", lambda self: 3319)
     new, old = (resolve(TrainConfig(model="gpt", recipe_version=version), task, 3) for version in (None, 2))
     assert (new.lr.base, new.data.batch_size) == (0.05, 18)
     assert (old.lr.base, old.data.batch_size) == (0.5, 16)

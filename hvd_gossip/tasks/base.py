@@ -12,11 +12,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from hvd_gossip.utils.batches import LABEL_NAMES
+from hvd_gossip.tasks.labels import BatchWeight, labels_of
 
 __all__ = [
     "ACCURACY",
-    "LABELS",
     "DataSummary",
     "LabeledSamples",
     "Metric",
@@ -27,15 +26,11 @@ __all__ = [
     "check_one_for_each",
     "correct",
     "default_loss",
-    "labels_of",
     "large_recipe",
     "logits_of",
     "numbered_classes",
     "skew_labels",
 ]
-
-LABELS = ("labels", *LABEL_NAMES)
-"""The entries in which a dict has its labels."""
 
 
 class SampleError(ValueError):
@@ -179,13 +174,6 @@ def logits_of(outputs: Any) -> Any:
     return outputs.get("logits") if isinstance(outputs, Mapping) else getattr(outputs, "logits", outputs)
 
 
-def labels_of(targets: Any) -> Any:
-    """Return the labels in a dict, or None if it has none. Other targets are the labels."""
-    if isinstance(targets, Mapping):
-        return next((targets[name] for name in LABELS if name in targets), None)
-    return targets
-
-
 def default_loss(outputs: Any, targets: Any) -> Tensor:
     """Return the loss that a model has computed from a dict, or else the cross entropy of its logits."""
     if isinstance(targets, Mapping):
@@ -268,6 +256,8 @@ class Task:
         summary: the classes and the test set of data that was read from a folder, or None.
         collate_fn: in a task file, a function that joins a list of samples to a batch, as in a `DataLoader`, or None.
         test_batch_size: the batch size of evaluations (default: 128, or the recipe's batch size for dicts).
+        batch_weight: counts the labels of a batch that are not ignored. In a task file, it follows from the arguments
+            with which the loss calls `cross_entropy` or `nll_loss`.
         files: checksums of the code in a task file and in the modules beside it that it imports. `load` sets them.
     """
 
@@ -291,6 +281,7 @@ class Task:
     collate_fn: Callable[[Any], Any] | None = None
     test_batch_size: int | None = None
     files: Mapping[str, str] | None = None
+    batch_weight: BatchWeight = BatchWeight()
 
     @property
     def model(self) -> str:

@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
-from hvd_gossip.tasks.base import LABELS, SampleError
+from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks.labels import LABELS
 from hvd_gossip.utils.batches import Arguments
 from hvd_gossip.utils.torch_internals import tree_flatten, tree_unflatten
 

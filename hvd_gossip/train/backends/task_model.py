@@ -16,8 +16,9 @@ from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
 from hvd_gossip.tasks import ACCURACY, Metric, Task, is_user_task
-from hvd_gossip.tasks.base import SampleError, default_loss, labels_of, logits_of
+from hvd_gossip.tasks.base import SampleError, default_loss, logits_of
 from hvd_gossip.tasks.datasets import augmented, is_dict_batch, targets_of
+from hvd_gossip.tasks.labels import labels_of
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.torch.sync_batch_norm import local_statistics
 from hvd_gossip.train.backends.computation import batch_loss

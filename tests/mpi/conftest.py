@@ -79,6 +79,16 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo):
     return report
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item):
+    """Show why a run is interrupted. An error in a second thread does that, and its traceback has been captured."""
+    try:
+        return (yield)
+    except KeyboardInterrupt:
+        sys.stderr.writelines(text for _, stream, text in item._report_sections if stream == "stderr")
+        raise
+
+
 def meet(failed: bool, limit: float) -> int | None:
     """Wait until every rank has finished this phase; return how many have failed, or None if the limit passes first."""
     own, flags = np.array([failed], "b"), np.empty(SIZE, "b")

@@ -282,7 +282,6 @@ def test_the_baseline_stays_with_horovod(here, gpu, monkeypatch, reason):
     device = torch.device("cuda", 0) if is_shared else gpu
     monkeypatch.setattr(horovod, "start", lambda world: library)
     monkeypatch.setattr(horovod, "installation_problem", lambda on_gpu: None)
-    monkeypatch.setattr(horovod, "_mixers", horovod._mixers)
     monkeypatch.setattr(allreduce, "horovod_sums_on_gpus", lambda: not is_shared)
     told = pytest.warns(RuntimeWarning, match=f"runs in main memory.*{reason}")
     with told if is_shared and here.rank == 0 else nullcontext():

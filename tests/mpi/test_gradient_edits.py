@@ -1,5 +1,7 @@
 """After the last declared pass, the same factor or mask on all ranks is harmless, and any other edit is refused."""
 
+import threading
+
 import pytest
 import torch
 from mean_scripts import Script, assert_trained_alike, pretend_nodes
@@ -8,6 +10,8 @@ from torch import nn
 from torch.nn.utils import clip_grad_norm_, get_total_norm
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.transport.horovod import HorovodMean
 from hvd_gossip.mean_gradients import buckets
 from hvd_gossip.mean_gradients.rounds import Rounds
 
@@ -164,12 +168,35 @@ def test_a_rank_that_has_joined_accepts_a_factor(options):
 
 @pytest.mark.ranks(4, reason="several ranks have to go on")
 def test_a_rank_that_has_joined_shares_the_error(initialized):
+    fail_beside_a_joined_rank()
+    assert "hvd_gossip join" not in [thread.name for thread in threading.enumerate()]
+    hvd.shutdown()
+
+
+@pytest.mark.ranks(4, reason="several ranks have to go on")
+def test_horovod_averages_again_once_a_failed_join_is_repeated(initialized):
+    pytest.importorskip("horovod.torch", reason="Horovod is not installed")
+    mean = HorovodMean(world.current())
+    values = torch.full((3,), float(hvd.rank()))
+    fail_beside_a_joined_rank()
+    if hvd.rank() == 0:
+        with pytest.raises(RuntimeError, match="Call it again on all ranks"):
+            mean.mean_(values, 0)
+    hvd.shutdown()
+    hvd.init()
+    mean = HorovodMean(world.current())
+    hvd.join()
+    mean.mean_(values, 0)
+    assert values.tolist() == [1.5] * 3
+    hvd.shutdown()
+
+
+def fail_beside_a_joined_rank():
     script = Script()
     before = script.train(range(4))
     with pytest.raises(ValueError, match=REMEDIES):
         script.train([4], from_step(0, HARMFUL["clamped"])) if hvd.rank() else hvd.join()
     assert torch.equal(script.values(), before)
-    hvd.shutdown()
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64, torch.complex64])

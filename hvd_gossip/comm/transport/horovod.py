@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -40,6 +41,10 @@ CURE = (
 )
 
 _mixers = 0
+_open_mixers: set[str] = set()
+"""The names of those whose ranks have not shut down."""
+_join: threading.Thread | None = None
+"""Waits in Horovod's join. It outlasts a `hvd.join()` that fails, because Horovod cannot withdraw from one."""
 _means = 0
 _transfers: set[Transfer] = set()
 """Those that have been started and not finished."""
@@ -87,6 +92,8 @@ class HorovodMean:
         # Horovod matches tensors by name; mixers are made in the same order on every rank.
         self._name = f"hvd_gossip.{_mixers}"
         _mixers += 1
+        _open_mixers.add(self._name)
+        world.register_cleanup(partial(_open_mixers.discard, self._name))
 
     def mean_(self, buffer: Tensor, index: int) -> None:
         """Replace a buffer by its mean over all ranks; `index` tells the buffers of one mixer apart."""
@@ -108,6 +115,8 @@ class HorovodMean:
     def _start(self, buffer: Tensor, name: str, compression: torch.dtype | None = None, factor: float = 1) -> Transfer:
         if self._gpu_problem and buffer.is_cuda:
             raise collective_error(f"{self._gpu_problem}. {CURE}", RuntimeError)
+        if _join is not None:
+            raise RuntimeError("This rank's hvd.join() has failed. Call it again on all ranks before the next step.")
         values = as_real(buffer)
         # Sums of 16-bit floats are taken in float32 unless the user asks for compression.
         sent = values.to(compression or (values.dtype if values.dtype in SUMMED_DTYPES else torch.float32))
@@ -235,18 +244,26 @@ def take_mean_count() -> int:
 
 def join() -> Callable[[], None]:
     """Let Horovod take part with zeros in the means of ranks that go on; return a function that waits for them."""
-    if not _mixers:
-        return lambda: None
+    global _join
+    if _open_mixers and _join is None:
+        _join = threading.Thread(target=_finish_and_join, name="hvd_gossip join", daemon=True)
+        _join.start()
+    return _wait_for_join
+
+
+def _finish_and_join() -> None:
     import horovod.torch as horovod
 
-    def finish_and_join() -> None:
-        # A backward pass without a step may have left buckets. Horovod would count this rank twice for them.
-        discard_own_transfers()
-        horovod.join()
+    # A backward pass without a step may have left buckets. Horovod would count this rank twice for them.
+    discard_own_transfers()
+    horovod.join()
 
-    thread = threading.Thread(target=finish_and_join, name="hvd_gossip join", daemon=True)
-    thread.start()
-    return thread.join
+
+def _wait_for_join() -> None:
+    global _join
+    if _join is not None:
+        _join.join()
+    _join = None
 
 
 def check_installed() -> None:

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Collection, Mapping
 from typing import Any
 
-__all__ = ["has_narrow_layout", "unnamed_parameters", "upgrade_counters", "upgrade_exchanges", "upgrade_fields"]
+__all__ = [
+    "has_narrow_layout",
+    "regroup_optimizer",
+    "unnamed_parameters",
+    "unstack_optimizers",
+    "upgrade_counters",
+    "upgrade_exchanges",
+    "upgrade_fields",
+]
 
 COUNTERS = {"round": "step_count"}
 FIELDS = {
@@ -32,6 +41,54 @@ def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of simulated exchanges with today's keys. Those without "saved_bytes" could not compress."""
     return {"saved_bytes": 0, **state}
+
+
+def unstack_optimizers(saved: list[dict[str, Any]], n: int, dimensions: list[int]) -> list[dict[str, Any]]:
+    """Return a state for each of n simulated replicas. Earlier releases stacked optimizers in spite of hooks.
+
+    Args:
+        saved: The states of elementwise optimizers.
+        n: The number of replicas.
+        dimensions: The number of dimensions of each plain parameter, in the optimizer's order.
+    """
+    keys = [key for group in saved[0]["param_groups"] for key in group["params"]]
+    lengths = [
+        len(value)
+        for key, plain in zip(keys, dimensions, strict=False)
+        for value in saved[0]["state"].get(key, {}).values()
+        if getattr(value, "ndim", 0) > plain
+    ]
+    if len(saved) == n and not lengths:
+        return saved
+    # SGD without momentum has no tensors, so any block will do.
+    rows = max(lengths, default=n)
+    states = []
+    for index in range(n):
+        block = saved[index // rows]
+        entries = {key: row_of(values, index % rows) for key, values in block["state"].items()}
+        states.append({**block, "state": entries})
+    return states
+
+
+def row_of(entries: Mapping[str, Any], row: int) -> dict[str, Any]:
+    """Return a copy of one replica's part of a stacked parameter's state. Scalars count for all replicas."""
+    return {
+        name: value[row].clone() if getattr(value, "ndim", 0) else copy.deepcopy(value)
+        for name, value in entries.items()
+    }
+
+
+def regroup_optimizer(state: dict[str, Any], numbers: list[list[int]]) -> dict[str, Any]:
+    """Return a simulated optimizer's state with the groups of parameters that its function forms today.
+
+    Earlier releases passed stacked parameters, so a function that sets vectors apart found none.
+    """
+    groups = state["param_groups"]
+    lengths = [len(group["params"]) for group in groups]
+    expected = list(map(len, numbers))
+    if lengths == expected or len(lengths) != len(expected) or not max(lengths) == sum(lengths) == sum(expected):
+        return state
+    return {**state, "param_groups": [{**group, "params": own} for group, own in zip(groups, numbers, strict=True)]}
 
 
 def has_narrow_layout(state: Mapping[str, Any]) -> bool:

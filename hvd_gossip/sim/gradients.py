@@ -127,6 +127,8 @@ class Gradients:
     def _compute_together(self, batches: Batches, losses: Tensor, is_done: Tensor) -> None:
         """Compute replicas in chunks until all are done, or an `obstacle` is found."""
         try:
+            if any(self.stack.changes) or not all(map(is_own_hook, self._hooks())):
+                raise LostEffectError("replicas have state of their own, or parameters have hooks")
             for group in group_batches(batches, self.stack.n):
                 for part in split_group(group, self._chunk_length(group)):
                     # Under vmap, a model cannot branch on values. One check per kind of batch is therefore enough.
@@ -172,8 +174,6 @@ class Gradients:
             LostEffectError: it does not, or `vmap` fails and the user has not asked for chunks.
         """
         stack = self.stack
-        if any(stack.changes) or not all(map(is_own_hook, self._hooks())):
-            raise LostEffectError("replicas have state of their own, or parameters have hooks")
         before = {name: value.clone() for name, value in stack.point(part.rows).items()}
         # A buffer that is resized reaches into the rows of other replicas.
         buffers = {name: value.clone() for name, value in stack.module_buffers.items()}

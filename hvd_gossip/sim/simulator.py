@@ -53,7 +53,7 @@ class Simulator(Runner):
         model: the initial model of every replica, in training mode.
         n: the number of replicas.
         optimizer: a function that creates the local optimizer from a list of parameters, such as
-            `lambda p: torch.optim.SGD(p, lr=0.1)`. See `hvd_gossip.sim.optimizers` for the parameters that it receives.
+            `lambda p: torch.optim.SGD(p, lr=0.1)`. It gets one replica's trained parameters, in the model's order.
         loss: a function `loss(model, *batch)` that returns a scalar (default: cross entropy on inputs and labels).
         graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.

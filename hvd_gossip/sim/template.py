@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
@@ -77,6 +78,29 @@ class Template:
                 f"The model unfreezes {thawed!r} during training, but the simulator trains a fixed set of parameters. "
                 "Train on ranks, or simulate each stage as a run of its own."
             )
+
+    @contextmanager
+    def holding(self, parameters: Sequence[Tensor]) -> Iterator[None]:
+        """Let the modules hold other objects in place of the trained parameters inside."""
+        originals = list(self._trained.values())
+        try:
+            for module, key, index in self._holders:
+                setattr(module, key, parameters[index])
+            yield
+        finally:
+            for module, key, index in self._holders:
+                setattr(module, key, originals[index])
+
+    @cached_property
+    def _holders(self) -> list[tuple[nn.Module, str, int]]:
+        """Each module that holds a trained parameter, with the parameter's name there and its index."""
+        indices = {id(parameter): index for index, parameter in enumerate(self._trained.values())}
+        return [
+            (module, key, indices[id(parameter)])
+            for module in self._model.modules()
+            for key, parameter in module.named_parameters(recurse=False, remove_duplicate=False)
+            if id(parameter) in indices
+        ]
 
     @torch.no_grad()
     def _write_back(

@@ -16,6 +16,7 @@ import json
 import sys
 import threading
 import traceback
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
@@ -88,7 +89,9 @@ __all__ = [
     "skip_compilation",
     "sparse_entries",
     "start_batch",
+    "step_hooks",
     "store_and_timeout",
+    "take_step_hooks",
     "tensor_hooks",
     "tree_flatten",
     "tree_leaves",
@@ -314,6 +317,23 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> tuple[bool, bool]:
         before = before or sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
     after = getattr(optimizer, "_optimizer_step_post_hooks", None)
     return bool(before), bool(after)
+
+
+def step_hooks(optimizer: torch.optim.Optimizer) -> list[Callable[..., Any]]:
+    """Return the hooks that run before or after an optimizer's step, including those for all optimizers."""
+    module = sys.modules["torch.optim.optimizer"]
+    hooks = [*module._global_optimizer_pre_hooks.values(), *module._global_optimizer_post_hooks.values()]
+    for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
+        hooks += getattr(optimizer, name, {}).values()
+    return hooks
+
+
+def take_step_hooks(optimizer: torch.optim.Optimizer) -> tuple[dict[int, Any], dict[int, Any]]:
+    """Remove an optimizer's own pre-hooks and post-hooks, and return them. Their handles remain valid."""
+    before = getattr(optimizer, "_optimizer_step_pre_hooks", {})
+    after = getattr(optimizer, "_optimizer_step_post_hooks", {})
+    vars(optimizer).update(_optimizer_step_pre_hooks=OrderedDict(), _optimizer_step_post_hooks=OrderedDict())
+    return before, after
 
 
 def register_first_post_hook(optimizer: torch.optim.Optimizer, hook: Callable[..., None]) -> RemovableHandle:

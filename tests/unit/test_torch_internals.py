@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.checkpoint import checkpoint
 
 import hvd_gossip
@@ -292,6 +293,11 @@ def test_step_hooks(monkeypatch):
     optimizer.register_step_pre_hook(lambda *_: None)
     assert internals.has_step_hooks(optimizer) == (True, True)
     internals.register_first_post_hook(optimizer, lambda *_: order.append("ours"))
+    optimizer.step()
+    assert order == ["ours", "user"]
+    with register_optimizer_step_post_hook(print):
+        assert len(hooks := internals.step_hooks(optimizer)) == 4 and print in hooks
+    assert list(map(len, internals.take_step_hooks(optimizer))) == [1, 2]
     optimizer.step()
     assert order == ["ours", "user"]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import shlex
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from hvd_gossip import tasks
 from hvd_gossip.dbench import estimate, experiment_file, tuning
-from hvd_gossip.dbench.experiment import Experiment, RunSpec, command, run_specs
+from hvd_gossip.dbench.experiment import Experiment, RunSpec, command, run_specs, runs_of
 from hvd_gossip.dbench.launch import (
     LaunchedCommand,
     Simulation,
@@ -21,11 +21,19 @@ from hvd_gossip.dbench.launch import (
 )
 from hvd_gossip.dbench.resources import check_got_gpus
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
-from hvd_gossip.tasks.source_files import changed_files, source_digests
+from hvd_gossip.tasks.source_files import source_digests
 from hvd_gossip.tasks.user_task import check_file
-from hvd_gossip.train import extension
+from hvd_gossip.train import extension, setup
 from hvd_gossip.train.config import folder_options
+from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.train.records.checksums import (
+    Checksums,
+    changed_data,
+    have_changed,
+    read_checksums,
+    take_checksums,
+)
 from hvd_gossip.train.records.data_record import edited_files
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.plotting import counted
@@ -70,7 +78,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
     folder = Path(experiment.folder).expanduser()
     if is_simulated(experiment):
         prepare_simulations()
-    check_data(experiment)
+    check_inputs(experiment)
     with lock(experiment, folder), exit_on_signals():
         failed: list[RunSpec] = []
         # Results of runs that try rates call for further ones: beyond the edge of the grid, and then for all seeds.
@@ -86,13 +94,8 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
                 progress(tuning.describe(name, n, found))
             if note := tuning.edge_note(name, n, found.scores):
                 progress(note)
-        for spec in {spec.options.get("task"): spec for spec in run_specs(experiment)}.values():
-            try:
-                check_task_file(spec)
-            except ValueError as error:
-                progress(f"warning: {error}")
         try:
-            check_extension(experiment)
+            check_code(experiment, run_specs(experiment))
         except ValueError as error:
             progress(f"warning: {error}")
         for note in data_notes(folder):
@@ -100,54 +103,66 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
     return failed
 
 
-def check_data(experiment: Experiment) -> None:
-    """Load each dataset of an experiment once, so that a mistake is reported before the first run starts."""
-    loaded = []
-    for spec in run_specs(experiment):
+def check_inputs(experiment: Experiment) -> None:
+    """Load each dataset of an experiment once, and check that its runs so far had this code and this data.
+
+    Raises:
+        ValueError: data is missing, or the folder holds another experiment or runs with other code or data.
+    """
+    parent = Path(experiment.folder).expanduser()
+    experiment_file.check_folder(experiment, parent)
+    specs = {spec.implementation: spec for spec in run_specs(experiment)}
+    by_data: dict[str, tuple[TrainConfig, list[Path]]] = {}
+    for name, spec in specs.items():
         config = spec.config()
-        options = folder_options(vars(config.data))
-        if (config.task, config.data.folder, options) not in loaded:
-            tasks.load(config.task, config.data.folder, **options)
-            loaded.append((config.task, config.data.folder, options))
+        key = repr((config.task, config.data.folder, folder_options(vars(config.data))))
+        _, runs = by_data.setdefault(key, (config, []))
+        runs += filter(run_folder.has_begun, runs_of(parent, name))
+    check_code(experiment, specs.values())
+    for config, runs in by_data.values():
+        check_data(tasks.load(config.task, config.data.folder, **folder_options(vars(config.data))), runs)
 
 
-def check_task_file(spec: RunSpec) -> None:
-    """Check that a run would train the code that the experiment's other runs of its task have trained.
+def begun_runs(experiment: Experiment) -> list[Path]:
+    """Return the runs in an experiment's folder that have results."""
+    folders = sorted(path.parent for path in Path(experiment.folder).expanduser().glob(f"*/{run_folder.ABOUT}"))
+    return list(filter(run_folder.has_begun, folders))
 
-    Raises:
-        ValueError: the task file has been edited since.
-    """
-    task = str(spec.options.get("task"))
-    if not tasks.is_user_task(task):
-        return
-    files = source_digests(check_file(task))
-    for path in sorted(spec.folder.parent.glob(f"*/{run_folder.ABOUT}")):
-        before = run_folder.read_about(path.parent)["task"].get("files")
-        if not before or before == files or not run_folder.has_begun(path.parent):
+
+def check_data(task: tasks.Task, runs: Sequence[Path]) -> None:
+    """Check that runs have been trained on the data that a task has now."""
+    taken: dict[tuple[object, ...], Checksums] = {}
+    for run in runs:
+        if run_folder.read_conventions(run).reads_text_verbatim:
+            # Such a run reads the same files in another way than this task.
             continue
-        if run_folder.read_config(path.with_name(run_folder.CONFIG)).get("task") == task:
-            raise ValueError(describe_edit(changed_files(before, files), path.parent))
+        stored = read_checksums(run)
+        config = run_folder.read_options(run)
+        selection = (config.data.fraction, config.data.validation, config.data.validation and config.seed)
+        if selection not in taken:
+            taken[selection] = take_checksums(setup.select_samples(task, config), None, stored)
+        if changed := changed_data(stored, taken[selection]):
+            raise ValueError(describe_change(changed, run))
 
 
-def check_extension(experiment: Experiment) -> None:
-    """Check that the extension has the code with which the experiment's runs have been trained.
+def check_code(experiment: Experiment, specs: Iterable[RunSpec]) -> None:
+    """Check that these runs have the task files and the extension with which the experiment's runs were trained."""
+    names = {str(spec.options.get("task")) for spec in specs}
+    code = [("task", name, source_digests(check_file(name))) for name in sorted(names) if tasks.is_user_task(name)]
+    if experiment.extension is not None:
+        code.append(("extension", experiment.extension, source_digests(extension.check_file(experiment.extension))))
+    for entry, name, files in code:
+        for run in begun_runs(experiment):
+            changed = edited_files(run, files, entry)
+            if changed and (entry == "extension" or run_folder.read_options(run).task == name):
+                raise ValueError(describe_change(changed, run))
 
-    Raises:
-        ValueError: it has been edited since.
-    """
-    if experiment.extension is None:
-        return
-    files = source_digests(extension.check_file(experiment.extension))
-    for path in sorted(Path(experiment.folder).expanduser().glob(f"*/{run_folder.ABOUT}")):
-        if edited := edited_files(path.parent, files, "extension"):
-            raise ValueError(describe_edit(edited, path.parent))
 
-
-def describe_edit(files: list[str], run: Path) -> str:
-    """Return the message that refuses further runs after an edit of these files."""
+def describe_change(names: list[str], run: Path) -> str:
+    """Return the message that refuses an experiment after a change of these files or data."""
     return (
-        f"{', '.join(files)} has changed since {run} was trained, so further runs would not be comparable. Restore "
-        "the code, or set another folder in the experiment."
+        f"{have_changed(names)} since {run} was trained, so its results are out of date and further runs would not be "
+        "comparable. Undo the change, or set another folder in the experiment."
     )
 
 
@@ -168,13 +183,12 @@ def dry_run(experiment: Experiment) -> None:
         experiment: as `experiment_file.read` returns it.
 
     Raises:
-        ValueError: the folder holds another experiment, or its code has been edited since its first runs.
+        ValueError: the folder holds another experiment, or its code or data has changed since its first runs.
     """
     experiment_file.check_folder(experiment, Path(experiment.folder).expanduser())
     unfinished = [spec for spec in tuning.current_specs(experiment) if not is_finished(spec.folder)]
-    if unfinished and any(Path(experiment.folder).expanduser().glob(f"*/{run_folder.ABOUT}")):
-        check_task_file(unfinished[0])
-        check_extension(experiment)
+    if begun_runs(experiment):
+        check_inputs(experiment)
     for spec in unfinished:
         print(shlex.join(command(experiment, spec)))
     if not unfinished:
@@ -266,8 +280,7 @@ def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[E
         while waiting or running:
             while waiting and len(running) < jobs:
                 spec = waiting.pop(0)
-                check_task_file(spec)
-                check_extension(experiment)
+                check_code(experiment, [spec])
                 running.append((spec, start_run(experiment, spec, jobs), time.monotonic()))
             time.sleep(POLL_SECONDS)
             for entry in [entry for entry in running if entry[1].poll() is not None]:

@@ -40,6 +40,7 @@ __all__ = [
     "run_spec",
     "run_specs",
     "runs_of",
+    "runs_of",
     "select_scales",
     "to_arguments",
 ]

@@ -20,6 +20,7 @@ from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.train.records.checksums import Checksums, changed_data, checksums_in, describe_changes
 from hvd_gossip.train.records.run_folder import MethodTraits
 from hvd_gossip.utils.files import digest
 
@@ -34,6 +35,7 @@ __all__ = [
     "read_all",
     "score",
     "validation_score",
+    "version_labels",
 ]
 
 REQUIRED_OPTIONS = {
@@ -113,10 +115,10 @@ class Run:
         """Whether the algorithm averages on the graph of the configuration."""
         return self._traits.has_graph
 
-    @property
-    def code(self) -> str | None:
-        """A short checksum of the task file's code in all epochs of the run, or None if that was not recorded."""
-        return code_checksum(self.info["task"])
+    @cached_property
+    def checksums(self) -> Checksums:
+        """The checksums of the code and the data of the newest epochs."""
+        return checksums_in(self.info, self.folder)
 
     @property
     def has_four_bits(self) -> bool:
@@ -219,12 +221,6 @@ class Run:
         return None if isinstance(self.norms_or_reason, str) else self.norms_or_reason
 
 
-def code_checksum(entry: Mapping[str, Any]) -> str | None:
-    """Return a short checksum of the code that about.json records for a task or an extension, or None."""
-    versions = [entry.get(name) for name in ("files", "later_files")]
-    return digest(json.dumps(versions, sort_keys=True).encode())[:6] if versions[0] else None
-
-
 def score(value: float | None, higher_is_better: bool) -> float:
     """Return a metric as a score, where higher is better; minus infinity where the run has diverged.
 
@@ -276,6 +272,7 @@ def read(folder: Path) -> Run:
         raise ValueError(f"{folder}: no epoch has finished yet")
     check_config(path, config)
     run = Run(folder, config, run_folder.read_about(folder), records)
+    checksums_in(run.info, folder)
     for record in records:
         evaluated = configuration.is_evaluated(record["epoch"], config.get("evaluate_every", 1), config["epochs"])
         check_record(folder / "metrics.jsonl", record, run.metric, evaluated)
@@ -310,51 +307,65 @@ def read_all(folders: Sequence[Path]) -> tuple[list[Run], list[str]]:
 
 
 def data_differences(runs: Sequence[Run]) -> list[str]:
-    """Return a sentence for each task whose runs should have had the same data and the same task file, but did not."""
-    comparable: dict[tuple[object, ...], list[Run]] = {}
+    """Return a sentence for each task whose runs should have had the same data and code, and for each mixed run."""
+    sentences = [describe_data(kinds) for kinds in data_versions(runs)]
+    for entry in ("task", "extension"):
+        for versions in code_versions(runs, entry):
+            places = [f"code {code} in {members[0].folder}" for code, members in versions.items()]
+            name = next(iter(versions.values()))[0].config.get(entry)
+            sentences.append(
+                f"{'the extension ' * (entry == 'extension')}{name} has changed between the runs, so their results are "
+                f"not comparable: {'; '.join(places[:MAX_NAMED])}"
+            )
+    return sentences + [f"{run.folder}: {text}" for run in runs for text in describe_changes(run.checksums)]
+
+
+def version_labels(runs: Sequence[Run]) -> list[str]:
+    """Return for each run what tells it from those with another task file or other data, such as " (data 2)"."""
+    labels = {run.folder: " (changed during the run)" * bool(run.checksums.changes) for run in runs}
+    for versions in code_versions(runs, "task"):
+        for code, members in versions.items():
+            for run in members:
+                labels[run.folder] += f" (code {code})"
+    for kinds in data_versions(runs):
+        for number, members in enumerate(kinds, start=1):
+            for run in members:
+                labels[run.folder] += f" (data {number})"
+    return [labels[run.folder] for run in runs]
+
+
+def code_versions(runs: Sequence[Run], entry: str) -> list[dict[str, list[Run]]]:
+    """Return the runs by a short checksum of their code, for each "task" or "extension" that has several."""
+    comparable: dict[tuple[str | None, ...], dict[str, list[Run]]] = {}
+    for run in runs:
+        if files := run.checksums.code[entry]:
+            versions = comparable.setdefault((run.config.get(entry), run.checksums.python), {})
+            versions.setdefault(digest(json.dumps(files, sort_keys=True).encode())[:6], []).append(run)
+    return [versions for versions in comparable.values() if len(versions) > 1]
+
+
+def data_versions(runs: Sequence[Run]) -> list[list[list[Run]]]:
+    """Return the runs grouped by their data, for each task whose runs should have had the same data but did not."""
+    comparable: dict[tuple[object, ...], list[list[Run]]] = {}
     for run in runs:
         data = run.config.get("data", {})
         # The seed chooses the validation samples, and with them the number of the others.
         seed = run.config["seed"] if run.is_validated else None
-        comparable.setdefault((run.config["task"], data.get("fraction"), data.get("validation"), seed), []).append(run)
-    found = (runs_by_data(members) for members in comparable.values())
-    return [describe_data(kinds) for kinds in found if len(kinds) > 1] + code_differences(runs)
-
-
-def code_differences(runs: Sequence[Run]) -> list[str]:
-    """Return a sentence for each file of the user that was edited between runs, and for each run that saw an edit."""
-    versions: dict[str, dict[str, Run]] = {}
-    for run in runs:
-        if run.code:
-            versions.setdefault(run.config["task"], {}).setdefault(run.code, run)
-        if code := code_checksum(run.info.get("extension", {})):
-            versions.setdefault(f"the extension {run.config.get('extension')}", {}).setdefault(code, run)
-    sentences = [
-        f"{task} has changed between the runs, so their results are not comparable: "
-        + "; ".join(f"code {code} in {run.folder}" for code, run in list(first_runs.items())[:MAX_NAMED])
-        for task, first_runs in versions.items()
-        if len(first_runs) > 1
-    ]
-    for entry, title in (("task", "task file"), ("extension", "extension")):
-        edited = (run for run in runs if run.info.get(entry, {}).get("later_files"))
-        sentences += [f"{run.folder}: its {title} has changed during the run" for run in edited]
-    return sentences
-
-
-def runs_by_data(runs: list[Run]) -> list[list[Run]]:
-    """Group runs by their number of samples, and by the checksum of their data if all runs have one."""
-    tasks = [run.info["task"] for run in runs]
-    has_digests = all(task.get("digest") for task in tasks)
-    kinds: dict[str, list[Run]] = {}
-    for run, task in zip(runs, tasks, strict=True):
-        if isinstance(task.get("samples"), int):
-            kinds.setdefault(f"{task['samples']} {task['digest'] if has_digests else ''}", []).append(run)
-    return list(kinds.values())
+        kinds = comparable.setdefault((run.config["task"], data.get("fraction"), data.get("validation"), seed), [])
+        for members in kinds:
+            # The run with the most checksums speaks for its group.
+            known = max(members, key=lambda member: (len(member.checksums.sets), bool(member.checksums.digest)))
+            if not changed_data(known.checksums, run.checksums):
+                members.append(run)
+                break
+        else:
+            kinds.append([run])
+    return [kinds for kinds in comparable.values() if len(kinds) > 1]
 
 
 def describe_data(kinds: list[list[Run]]) -> str:
     """Return the sentence that names a run for each of several data sets."""
-    counts = [members[0].info["task"]["samples"] for members in kinds]
+    counts = [members[0].checksums.samples or 0 for members in kinds]
     parts = []
     for index, (first, *others) in enumerate(kinds[:MAX_NAMED]):
         more = f" and {len(others)} more" if others else ""

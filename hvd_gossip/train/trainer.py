@@ -37,13 +37,8 @@ from hvd_gossip.train.interruptions import (
 )
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Saved, Stage, complete_checkpoints, read_files
-from hvd_gossip.train.records.data_record import (
-    describe_data,
-    record_data,
-    record_edit,
-    record_edit_of,
-    warn_of_other_origin,
-)
+from hvd_gossip.train.records.checksums import check_finished, record_checksums
+from hvd_gossip.train.records.data_record import describe_data, record_data
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.merged import MERGED, is_current
@@ -158,13 +153,12 @@ class Trainer:
         with self._recorder as recorder:
             self._checkpoints = self._open_folder()
             if from_first(self.group, self._is_done_without_checkpoints):
+                self._compare_inputs(self.folder, self.epochs)
                 recorder.say(f"all {self.epochs} epochs are already done; no checkpoint was kept")
-                from_first(self.group, lambda: self._record_edits(will_train=False))
                 self._show_kept_model()
                 return self.folder
             self._resume()
             was_done = state.epoch >= self.epochs
-            is_edited = from_first(self.group, lambda: self._record_edits(will_train=not was_done))
             self.group.run_collectively(lambda: recorder.open(state.epoch))
             self._interruptions = Interruptions(
                 lambda: self.group.rank == 0,
@@ -184,8 +178,7 @@ class Trainer:
                 recorder.close()
                 if state.epoch < self.epochs:
                     return None
-                # Another code than the one that was trained would give the model a wrong score and wrong statistics.
-                if was_done and (is_edited or from_first(self.group, self._keeps_model)):
+                if was_done and from_first(self.group, self._keeps_model):
                     self._show_kept_model()
                 elif config.merge is not False:
                     self._merge()
@@ -424,6 +417,11 @@ class Trainer:
         return Checkpoints(self.group, self.folder / "checkpoints", identity, size, self.config.keep_checkpoints)
 
     def _claim_folder(self) -> None:
+        if self.config.keep_epochs and self.config.init_from and not (self.folder / CONFIG).exists():
+            # The part after a finished run is refused before it has a folder.
+            origin = Path(self.config.init_from).expanduser()
+            if initial_model.newest(origin)[0].epoch >= self.epochs:
+                check_finished(origin, self.task, loaded_files(self.config.extension))
         self._recorder.claim()
         self._recorder.say(f"training on {self.backend.device_text}")
         self._describe_computation()
@@ -446,10 +444,13 @@ class Trainer:
             self._peak_lr,
         )
 
-    def _record_edits(self, will_train: bool) -> bool:
-        """Warn of edits of the user's files, and return whether the task has been edited."""
-        record_edit_of("extension", self.folder, loaded_files(self.config.extension), will_train)
-        return record_edit(self.folder, self.task, will_train)
+    def _compare_inputs(self, origin: Path | None, done: int) -> None:
+        """Compare code and data with those of the run that has trained the epochs that are done, and record them."""
+        extension = loaded_files(self.config.extension)
+        if origin and done >= self.epochs:
+            from_first(self.group, lambda: check_finished(origin, self.task, extension))
+        if origin != self.folder or done < self.epochs:
+            from_first(self.group, lambda: record_checksums(self.folder, self.task, extension, origin, done))
 
     def _describe_computation(self) -> None:
         """Print what the options mean on this machine. The logs of an experiment's runs need this line too."""
@@ -466,6 +467,7 @@ class Trainer:
         if saved := self._checkpoints.load():
             epoch, step = saved.position
             self.group.run_collectively(lambda: self._check_fit(saved))
+            self._compare_inputs(self.folder, epoch)
             state.load_state_dict(saved.state, epoch)
             self._divergence.first_loss = saved.state.get("first_loss")
             if self.backend.start_new_replicas(saved.size):
@@ -481,12 +483,14 @@ class Trainer:
                 if decisions is not None:
                     state.schedule.load_state_dict(decisions)
             state.begin_epoch(*from_first(self.group, lambda: self._find_position(run)))
+            self._compare_inputs(run, state.epoch)
             if self.group.rank == 0:
-                warn_of_other_origin(run, self.task)
                 copy_records(run, self.folder, state.epoch)
             end = "" if state.epoch < self.epochs else "; no epochs remain"
             within = f", at step {state.current.step} of the next one" if state.current.step else ""
             self._recorder.say(f"continuing after {state.epoch} epochs of {run}{within}{end}")
+        else:
+            self._compare_inputs(None, 0)
 
     def _check_fit(self, saved: Saved) -> None:
         """Check that a checkpoint is of the model that the task builds now."""

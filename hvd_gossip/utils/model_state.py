@@ -26,12 +26,14 @@ from torch import Tensor, nn
 
 __all__ = [
     "DELETED",
+    "GENERATORS",
     "IMMUTABLE",
     "STRUCTURE",
     "Change",
     "Snapshot",
     "apply",
     "is_of_user",
+    "is_users_module",
     "preserved",
     "read",
     "write",

@@ -13,7 +13,8 @@ from hvd_gossip.dbench import budgets, experiment_file
 from hvd_gossip.dbench.experiment import run_specs, to_arguments
 from hvd_gossip.tasks import load
 from hvd_gossip.train.options import DataConfig, TrainConfig
-from hvd_gossip.train.records.data_record import record_data, warn_of_other_origin
+from hvd_gossip.train.records.checksums import record_checksums
+from hvd_gossip.train.records.data_record import record_data
 from hvd_gossip.train.records.run_folder import save_about
 from hvd_gossip.train.run import simulate
 
@@ -28,8 +29,10 @@ def data(tmp_path):
 
 
 def begin(folder, task):
+    origin = folder if (folder / "about.json").exists() else None
     record_data(folder, task)
     save_about(folder, task, task.models["tdnn"](), 2, True)
+    record_checksums(folder, task, None, origin)
 
 
 def test_a_run_tells_and_stores_its_data_even_without_progress(tmp_path, data, capsys):
@@ -57,8 +60,10 @@ def test_a_run_resumes_only_with_its_own_test_set(tmp_path, data):
     begin(tmp_path, first)
     with pytest.raises(ValueError, match="the test set is now c.txt"):
         begin(tmp_path, other)
-    with pytest.warns(UserWarning, match="may include this run's test set"):
-        warn_of_other_origin(tmp_path, other)
+    (tmp_path / "next").mkdir()
+    begin(tmp_path / "next", other)
+    with pytest.warns(UserWarning, match="may have been trained on the new test set"):
+        record_checksums(tmp_path / "next", other, None, tmp_path)
     begin(tmp_path, first)
     assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
 
@@ -71,15 +76,14 @@ def test_stored_records_still_tell_the_test_set(tmp_path, data):
 
 
 def test_a_run_of_an_earlier_release_resumes_as_it_did_there_and_names_the_risk(tmp_path, data):
-    first, same_size, smaller = (load("characters", str(data), test=name) for name in ("b.txt", "c.txt", "b.txt,c.txt"))
+    first, same_size = (load("characters", str(data), test=name) for name in ("b.txt", "c.txt"))
     begin(tmp_path, first)
     (tmp_path / "data.json").unlink()
-    for _ in range(2):
-        with pytest.warns(UserWarning, match="may have been trained on the new test set"):
-            begin(tmp_path, same_size)
-    with pytest.raises(ValueError, match="this release splits"):
-        begin(tmp_path, smaller)
-    begin(tmp_path, first)
+    with pytest.warns(UserWarning, match="may have been trained on the new test set"):
+        begin(tmp_path, same_size)
+    assert not (tmp_path / "data.json").exists()
+    with pytest.warns(UserWarning, match="the data has changed"):
+        begin(tmp_path, first)
     assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
 
 

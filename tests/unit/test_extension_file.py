@@ -109,11 +109,12 @@ def test_an_experiment_stops_after_an_edit_of_the_code(capsys):
 
 
 @pytest.mark.slow
-def test_single_runs_warn_of_an_edit():
+def test_a_finished_run_is_refused_after_an_edit(capsys):
     simulate("runs/before")
     edit()
-    with pytest.warns(UserWarning, match="own_names.py has changed since the run was trained"):
+    with pytest.raises(SystemExit, match="2"):
         simulate("runs/before")
+    assert "own_names.py has changed since it was trained" in capsys.readouterr().err
     simulate("runs/after")
     (sentence,) = runs.data_differences(runs.read_all([Path("runs")])[0])
     assert sentence.startswith("the extension own_names.py has changed between the runs")

@@ -244,17 +244,18 @@ def test_the_code_of_a_task_file_includes_the_modules_beside_it():
     assert changed_files(before, source_digests(Path("own.py"))) == ["parts/size.py"]
 
 
-def test_an_edit_gets_a_warning_and_overwrites_nothing():
+def test_an_edit_overwrites_nothing(capsys):
     simulate()
     model = Path("run/merged.pt").read_bytes()
-    with pytest.warns(UserWarning, match="own.py has changed .* results are those of the old code"):
-        simulate("nn = type(nn)('nn'); vars(nn).update(vars(torch.nn), ReLU=torch.nn.Tanh)", merge=True)
+    code = "nn = type(nn)('nn'); vars(nn).update(vars(torch.nn), ReLU=torch.nn.Tanh)"
+    assert "run is finished, but own.py has changed" in refusal(capsys, code, merge=True)
     assert Path("run/merged.pt").read_bytes() == model
     shutil.rmtree("run/checkpoints/epoch_00002")
     with pytest.warns(UserWarning, match="remaining epochs use the new code"):
         simulate("more = 1")
     assert Path("run/merged.1.pt").read_bytes() == model
-    assert runs.data_differences([runs.read(Path("run"))]) == ["run: its task file has changed during the run"]
+    [note] = runs.data_differences([runs.read(Path("run"))])
+    assert note == "run: own.py has changed during the run, after 1 of its epochs"
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,8 @@ def test_a_run_is_stopped_and_resumed_from_its_own_config(monkeypatch, case):
         for name in "123":
             write_audio(Path(f"speech/{name}.wav"), seed=int(name))
             write_text(Path(f"grids/{name}.TextGrid"), textgrid(["phones", "mine"]))
-    simulate(run="start", epochs=1, model="same")
+    same_samples = {name: CASES["most"][name] for name in ("seed", "data.fraction", "data.validation")}
+    simulate(run="start", epochs=1, model="same", **same_samples)
     simulate(**CASES[case], run="whole")
     request = Trainer._request_after_step
     with monkeypatch.context() as patch, pytest.raises(SystemExit, match=str(EXIT_STATUS)):
@@ -157,7 +158,7 @@ def test_a_run_does_not_go_on_with_another_training_set(capsys):
     Path("small.py").write_text(Path("small.py").read_text().replace("384", "1000"))
     with pytest.raises(SystemExit):
         simulate()
-    assert "the number of training samples does not match" in capsys.readouterr().err
+    assert "the data has changed from 384 to 1000 training samples" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -17,7 +17,15 @@ from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.dbench import runs as run_folders
 from hvd_gossip.dbench.modelled_time import on_machine
-from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score
+from hvd_gossip.dbench.runs import (
+    Run,
+    data_differences,
+    experiment_name,
+    position,
+    score,
+    validation_score,
+    version_labels,
+)
 from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.dbench.tuning import best_rate, edge_note
 from hvd_gossip.graphs import GRAPHS
@@ -341,10 +349,8 @@ def implementation_names(runs: list[Run]) -> list[str]:
         name or (f"{method} ({suffix})" if suffix else method)
         for method, name, suffix in zip(methods, names, suffixes, strict=True)
     ]
-    # Runs from before and after an edit of the task file are not seeds of one implementation.
-    if len({run.code for run in runs} - {None}) > 1:
-        return [f"{label} (code {run.code or 'unknown'})" for run, label in zip(runs, labels, strict=True)]
-    return labels
+    # Runs from before and after a change of the task file or the data are not seeds of one implementation.
+    return [label + version for label, version in zip(labels, version_labels(runs), strict=True)]
 
 
 def label_at_any_scale(run: Run) -> str:

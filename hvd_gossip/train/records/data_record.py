@@ -1,28 +1,19 @@
-"""data.json: the classes and the test set of a run, and the check that a resumed run has the same data and code."""
+"""data.json: the classes and the test set of a run, and the changes of data that no run survives."""
 
 from __future__ import annotations
 
 import dataclasses
 import json
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hvd_gossip.tasks import DataSummary, Task
-from hvd_gossip.tasks.source_files import changed_files
-from hvd_gossip.train.records.run_folder import ABOUT, has_begun, read_about, write_about
+from hvd_gossip.train.records.checkpoint import complete_checkpoints
+from hvd_gossip.train.records.checksums import changed_code, changed_data, have_changed, read_checksums, take_checksums
+from hvd_gossip.train.records.run_folder import ABOUT, has_begun, read_about
 from hvd_gossip.utils.files import write
 
-__all__ = [
-    "DATA",
-    "check_same_data",
-    "describe_data",
-    "edited_files",
-    "record_data",
-    "record_edit",
-    "record_edit_of",
-    "warn_of_other_origin",
-]
+__all__ = ["DATA", "check_same_data", "describe_data", "edited_files", "record_data"]
 
 DATA = "data.json"
 MAX_CLASSES = 100
@@ -56,80 +47,46 @@ def shortened(names: Sequence[str], limit: int) -> str:
 
 
 def record_data(folder: Path, task: Task) -> None:
-    """Write data.json, after checking that a run that is resumed has the data that it began with.
+    """Write data.json, after checking that a run that is resumed can go on with this data.
 
     Raises:
-        ValueError: the test set is another one, or is unknown and the number of samples has changed.
-
-    Warns:
-        UserWarning: the contents of the files have changed, but not the number of samples.
+        ValueError: other files form the test set, or the number of training samples has changed.
     """
     if (folder / ABOUT).exists():
-        check_same_data(folder, task)
+        has_other_digest = read_about(folder)["task"].get("digest") not in (None, task.digest)
+        if has_other_digest and task.summary and stored_test_set(folder) not in (None, list(task.summary.test)):
+            raise ValueError(
+                f"{folder} began with the test set in its {DATA}, but the test set is now "
+                f"{shortened(task.summary.test, MAX_PLACES)}. Its models may have been trained on the new test set, so "
+                "start a new run with --run."
+            )
+        samples = read_checksums(folder).samples
+        if samples not in (None, len(task.train)) and complete_checkpoints(folder / "checkpoints"):
+            raise ValueError(
+                f"{folder}: the data has changed from {samples} to {len(task.train)} training samples. "
+                f"Choose another folder with --run. To start from its model, add --init_from {folder}."
+            )
         # The record has to describe the data that the run began with.
-        if (folder / DATA).exists() or read_about(folder)["task"].get("digest") not in (None, task.digest):
+        if (folder / DATA).exists() or has_other_digest:
             return
     if task.summary is not None:
         write(folder / DATA, (json.dumps(dataclasses.asdict(task.summary), indent=1) + "\n").encode())
 
 
 def check_same_data(folder: Path, task: Task) -> None:
-    """Compare a task with the records of a run. Checkpoints also refuse another number of samples."""
-    stored = read_about(folder)["task"]
-    if task.digest is None or stored.get("digest") is None:
-        return
-    has_same_size = stored.get("samples") == len(task.train)
-    if stored["digest"] == task.digest and has_same_size:
-        return
-    message = f"{folder}: the data has changed since the run began"
-    if task.summary is not None:
-        advice = "Its models may have been trained on the new test set, so start a new run with --run."
-        test = stored_test_set(folder)
-        # The way in which wikitext2 is split has never changed.
-        if test is None and task.name != "wikitext2":
-            message += f", or this release splits or labels it differently. {advice}"
-            # Earlier releases resumed such a run with a warning if the number of samples was the same.
-            if not has_same_size:
-                raise ValueError(message)
-        else:
-            message += ". If files have moved into the test set, start a new run with --run."
-        if test not in (None, list(task.summary.test)) and stored["digest"] != task.digest:
-            now = shortened(task.summary.test, MAX_PLACES)
-            raise ValueError(f"{folder} began with the test set in its {DATA}, but the test set is now {now}. {advice}")
-    if has_same_size:
-        warnings.warn(message, stacklevel=2)
+    """Check that a task has the data that a run has last recorded.
+
+    Raises:
+        ValueError: it has not.
+    """
+    stored = read_checksums(folder)
+    if changed := changed_data(stored, take_checksums(task, None, stored)):
+        raise ValueError(f"{have_changed(changed)} since the run was trained.")
 
 
 def edited_files(folder: Path, files: Mapping[str, str] | None, entry: str = "task") -> list[str]:
     """Return the files of the "task" or "extension" whose code is not what a run has last recorded."""
-    stored = read_about(folder).get(entry, {}) if has_begun(folder) else {}
-    before = stored.get("later_files") or stored.get("files")
-    # The task file may have been renamed.
-    if not before or not files or sorted(before.values()) == sorted(files.values()):
-        return []
-    return changed_files(before, files)
-
-
-def record_edit(folder: Path, task: Task, will_train: bool) -> bool:
-    """Return whether the task file has been edited. Warn of it, and note it in about.json if training goes on."""
-    return record_edit_of("task", folder, task.files, will_train)
-
-
-def record_edit_of(entry: str, folder: Path, files: Mapping[str, str] | None, will_train: bool) -> bool:
-    """Do `record_edit` for the files of the "task" or the "extension"."""
-    if not (edited := edited_files(folder, files, entry)):
-        return False
-    effect = "The remaining epochs use the new code" if will_train else "Its results are those of the old code"
-    warnings.warn(
-        f"{folder}: {', '.join(edited)} has changed since the run was trained. {effect}. To train the new code from "
-        "the start, choose another folder with --run.",
-        stacklevel=2,
-    )
-    if will_train:
-        about = read_about(folder)
-        about[entry]["later_files"] = files
-        write_about(folder, about)
-    return True
+    return changed_code(read_checksums(folder), entry, files) if has_begun(folder) else []
 
 
 def stored_test_set(folder: Path) -> object:
@@ -139,12 +96,3 @@ def stored_test_set(folder: Path) -> object:
         return json.loads(path.read_bytes())["test"] if path.exists() else None
     except (OSError, ValueError, RecursionError, TypeError, KeyError) as error:
         raise ValueError(f"{path} is damaged ({error}). Restore it, or choose another run folder.") from error
-
-
-def warn_of_other_origin(origin: Path, task: Task) -> None:
-    """Warn if a run counts the epochs of another run that was trained on other data of the same task."""
-    if task.summary is None or task.digest is None or not (origin / ABOUT).exists():
-        return
-    stored = read_about(origin)["task"]
-    if stored.get("name") == task.name and stored.get("digest") not in (None, task.digest):
-        warnings.warn(f"{origin} was trained on other data, which may include this run's test set", stacklevel=2)

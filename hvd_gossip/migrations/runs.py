@@ -39,6 +39,9 @@ ADDED_OPTIONS: Values = {
     "compile": False,
     "optimizer.clip_norm": 0.0,
     "lr.warmup_from": "base",
+    "lr.decay": "cosine",
+    "data.accumulation": 1,
+    "steps_per_epoch": 0,
 }
 """The values that options had in effect before they existed, where that is not today's default."""
 EARLIER_SCHEDULE: Values = {"scaling": "linear", "warmup_from": "base"}

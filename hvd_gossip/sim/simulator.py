@@ -109,6 +109,7 @@ class Simulator(Runner):
         if clip_norm is not None:
             check_number("clip_norm", clip_norm, lambda norm: norm > 0, "a positive number or None")
         self._clip_norm = clip_norm
+        self.unclipped_norms: Tensor | None = None
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         check_chunk(chunk, model)
         compression = compression if is_auto(compression) else compression_dtype(compression)
@@ -258,6 +259,7 @@ class Simulator(Runner):
         tensors = (view[rows].unsqueeze(-1) for view in self.gradients.views)
         by_tensor = [torch.linalg.vector_norm(tensor, dim=tuple(range(1, tensor.dim()))) for tensor in tensors]
         norms = torch.linalg.vector_norm(torch.stack(by_tensor), dim=0)
+        self.unclipped_norms = norms
         factors = clipping.clip_factor(norms, self._clip_norm)
         if self.method.shares_clipping and self.n > 1:
             factors = self._common_factors(norms, self._clip_norm).where(norms.isfinite(), factors)

@@ -11,6 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from hvd_gossip.tasks.labels import BatchWeight, labels_of
 
@@ -109,6 +111,8 @@ class Recipe:
         vmap_on_gpu: whether a simulation on a GPU ignores `channels_last` and uses tf32 for the precision auto, so that
             `torch.func.vmap` can compute replicas together. This suits models that are too small to keep a GPU busy.
         by_model: the `lr` and `max_lr` of models that need their own, as in `{"gpt": {"lr": 0.1}}`.
+        accumulation: number of batches whose gradients a replica accumulates for one step.
+        steps_per_epoch: number of steps in an epoch, or 0 for one pass over the training set.
     """
 
     epochs: int = 10
@@ -129,6 +133,8 @@ class Recipe:
     seed_batches: bool = False
     vmap_on_gpu: bool = False
     by_model: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, hash=False)
+    accumulation: int = 1
+    steps_per_epoch: int = 0
 
     def for_model(self, name: str) -> Recipe:
         """Return the recipe with the learning rates that `by_model` gives for a model."""
@@ -259,6 +265,11 @@ class Task:
         batch_weight: counts the labels of a batch that are not ignored. In a task file, it follows from the arguments
             with which the loss calls `cross_entropy` or `nll_loss`.
         files: checksums of the code in a task file and in the modules beside it that it imports. `load` sets them.
+        optimizer: a function that takes the model and the peak learning rate, and returns an optimizer. It replaces
+            the recipe's `optimizer` and `weight_decay`.
+        scheduler: a function that takes the optimizer and the number of steps in the run, and returns an
+            `LRScheduler`. It replaces the warmup and the decay.
+        log: a function that process 0 calls with each record of the run, or None.
     """
 
     name: str
@@ -281,6 +292,9 @@ class Task:
     collate_fn: Callable[[Any], Any] | None = None
     test_batch_size: int | None = None
     files: Mapping[str, str] | None = None
+    optimizer: Callable[[Any, float], Optimizer] | None = None
+    scheduler: Callable[[Optimizer, int], LRScheduler] | None = None
+    log: Callable[[dict[str, Any]], object] | None = None
     batch_weight: BatchWeight = BatchWeight()
 
     @property

@@ -140,11 +140,12 @@ def check_kinds(task: Task) -> None:
     for name, kind in (("metric", Metric), ("recipe", Recipe)):
         if not isinstance(value := getattr(task, name), kind):
             raise SampleError(f"{name} must be an hvd_gossip.tasks.{kind.__name__}, but got {type(value).__name__}.")
-    for name in ("epochs", "batch_size"):
+    for name in ("epochs", "batch_size", "accumulation"):
         if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
             raise SampleError(f"recipe.{name} must be a positive integer, but got {value!r}.")
-    if task.collate_fn is not None and not callable(task.collate_fn):
-        raise SampleError(f"collate_fn must be a function or None, but got {type(task.collate_fn).__name__}.")
+    for name in ("collate_fn", "optimizer", "scheduler", "log"):
+        if (value := getattr(task, name)) is not None and not callable(value):
+            raise SampleError(f"{name} must be a function or None, but got {type(value).__name__}.")
     if (size := task.test_batch_size) is not None and (not isinstance(size, int) or size < 1):
         raise SampleError(f"test_batch_size must be a positive integer or None, but got {size!r}.")
     check_settings(task.recipe)
@@ -174,8 +175,9 @@ def check_settings(recipe: Recipe) -> None:
     for name in ("clip_norm", "checkpoint_gap"):
         if not isinstance(value := getattr(recipe, name), Real) or not 0 <= float(value) < math.inf:
             raise SampleError(f"recipe.{name} must be a finite number of at least 0, but got {value!r}.")
-    if not isinstance(recipe.workers, int | np.integer) or recipe.workers < 0:
-        raise SampleError(f"recipe.workers must be an integer of at least 0, but got {recipe.workers!r}.")
+    for name in ("workers", "steps_per_epoch"):
+        if not isinstance(value := getattr(recipe, name), int | np.integer) or value < 0:
+            raise SampleError(f"recipe.{name} must be an integer of at least 0, but got {value!r}.")
     limit = recipe.max_global_batch
     if limit is not None and (not isinstance(limit, int | np.integer) or limit < 1):
         raise SampleError(f"recipe.max_global_batch must be a positive integer or None, but got {limit!r}.")

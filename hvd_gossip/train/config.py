@@ -25,8 +25,8 @@ from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.tasks import Task, check_folder_options
 from hvd_gossip.train.interruptions import parse_interval
 from hvd_gossip.train.optimizers import check_optimizer
-from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.recipe import VERSION, fit, fit_rate
+from hvd_gossip.train.options import OWN, TrainConfig
+from hvd_gossip.train.recipe import VERSION, fit, fit_rate, optimizer_name
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_number
 from hvd_gossip.utils.options import plain
@@ -65,11 +65,12 @@ RESUMABLE_OPTIONS = (
     "run", "device", "elastic", "progress", "overlap", "merge", "checkpoint_every", "norms_every", "probe_every",
     "evaluate_every", "placement", "on_failure", "on_divergence", "data.workers", "data.folder", "fit_recipe",
     "transport", "evaluate", "keep_checkpoints", "checkpoint_gap", "compile", "recipe_version", "extension",
+    "log_every",
 )  # fmt: skip
 """Options that may differ when a run is resumed: they change no step that was taken."""
 RECIPE_RULES: dict[str, Any] = {"fit_recipe": True, "recipe_version": VERSION}
 """Options that say how a recipe is applied, with their values in a new run. A run or experiment keeps its own."""
-RECIPE_SETTINGS = ("precision", "channels_last", "compile", "evaluate", "checkpoint_gap")
+RECIPE_SETTINGS = ("precision", "channels_last", "compile", "evaluate", "checkpoint_gap", "steps_per_epoch")
 """Options whose default is the recipe's field of the same name."""
 ALWAYS_STORED = ("task", "graph", "algorithm", "epochs", "n", "seed")
 """Options for which no default stands in: a file without them is damaged."""
@@ -259,6 +260,7 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
     def given(value: Any, default: Any) -> Any:
         return default if value is None else value
 
+    optimizer = optimizer_name(config, task)
     resolved = dataclasses.replace(
         config,
         **{name: given(getattr(config, name), default) for name, default in RECIPE_RULES.items()},
@@ -267,11 +269,15 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
         n=n,
         epochs=given(config.epochs, recipe.epochs),
         run=str(run_path(config, n)),
-        data=dataclasses.replace(config.data, batch_size=given(config.data.batch_size, recipe.batch_size)),
+        data=dataclasses.replace(
+            config.data,
+            batch_size=given(config.data.batch_size, recipe.batch_size),
+            accumulation=given(config.data.accumulation, recipe.accumulation),
+        ),
         optimizer=dataclasses.replace(
             config.optimizer,
-            name=given(config.optimizer.name, recipe.optimizer),
-            weight_decay=given(config.optimizer.weight_decay, recipe.weight_decay),
+            name=optimizer,
+            weight_decay=given(config.optimizer.weight_decay, 0.0 if optimizer == OWN else recipe.weight_decay),
             clip_norm=given(config.optimizer.clip_norm, recipe.clip_norm),
         ),
         lr=fit_rate(config, task, n, neighbors=n),

@@ -82,10 +82,11 @@ class DivergenceCheck:
 
     def is_seen(self) -> bool:
         """Return whether a newest loss of this process is not finite; False once that is known to all processes."""
-        if self._is_located or all(map(math.isfinite, self._backend.newest_losses())):
+        newest = [] if self._is_located else self._backend.newest_losses()
+        if all(map(math.isfinite, newest)):
             return False
         if not self._backend.skips_overflows:
-            return True
+            return any(map(math.isinf, newest)) or not self._backend.has_finite_parameters()
         [losses] = self._backend.losses()
         return len(losses) >= RECENT_STEPS and not losses[-RECENT_STEPS:].isfinite().any()
 
@@ -99,7 +100,11 @@ class DivergenceCheck:
             self.first_loss = max(filter(math.isfinite, chain(*group.allgather(own))), default=0.0)
         if not math.isfinite(record["train_loss"] + record["consensus_distance"]):
             return True
-        is_lasting = any(self._first_lasting(losses) is not None for losses in self._backend.losses())
+        counted = self._backend.losses()
+        if not self._backend.skips_overflows:
+            # The mean is finite, so these were batches without labels.
+            counted = [losses[~losses.isnan()] for losses in counted]
+        is_lasting = any(self._first_lasting(losses) is not None for losses in counted)
         return group.allreduce_sum([is_lasting], "look at its losses")[0] > 0
 
     def _first_lasting(self, losses: torch.Tensor) -> int | None:
@@ -111,8 +116,11 @@ class DivergenceCheck:
 
     def _first_bad(self, losses: torch.Tensor) -> int | None:
         """Return the step of the epoch in which a replica's loss shows that the run has diverged, or None."""
-        if not self._backend.skips_overflows and len(bad := torch.nonzero(~losses.isfinite())):
-            return int(bad[0])
+        if not self._backend.skips_overflows:
+            # A NaN that finite losses follow came from a batch without labels.
+            is_final = (~losses.isfinite()).flip(0).cumprod(0).flip(0).bool()
+            if len(bad := torch.nonzero(losses.isinf() | is_final)):
+                return int(bad[0])
         return self._first_lasting(losses)
 
     def locate(self, steps: int, taken: int) -> Divergence:
@@ -151,7 +159,8 @@ class DivergenceCheck:
         """Return the batch of the step, as it is where replicas have shards, for a search to begin with."""
         config, backend = self._setup.config, self._backend
         step = found.step - 1 - epoch * backend.steps_per_epoch
-        shard = Batches(backend.task, config.data, backend.replicas, found.rank or 0, config.seed)
+        length = self._setup.epoch_samples
+        shard = Batches(backend.task, config.data, backend.replicas, found.rank or 0, config.seed, length=length)
         return shard.indices(epoch)[step : step + 1]
 
     def warn_of_epoch(self, record: dict[str, Any]) -> None:

@@ -22,7 +22,7 @@ from hvd_gossip.metrics.layers import layer_tensors
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.utils.files import write
 
-__all__ = ["NormRecorder", "Norms", "as_dense", "dispersion", "read", "save", "tensor_norms"]
+__all__ = ["NormRecorder", "Norms", "as_dense", "dispersion", "read", "save", "tensor_norms", "total_norm"]
 
 MAX_COMPRESSED_BYTES = 1 << 20
 """All ranks would wait for seconds while rank 0 compresses the norms of every step of a large job."""
@@ -132,6 +132,14 @@ def tensor_norms(tensors: Sequence[Tensor | None]) -> Tensor:
     if present:
         norms[present] = torch.stack([norm.float() for norm in torch._foreach_norm(dense)]).cpu()
     return norms
+
+
+def total_norm(tensors: Sequence[Tensor]) -> Tensor | None:
+    """Return the L2 norm of some tensors on their device, or None without any. `get_total_norm` may average them."""
+    if not tensors:
+        return None
+    norms = torch._foreach_norm([as_dense(tensor) for tensor in tensors])
+    return torch.linalg.vector_norm(torch.stack(norms))
 
 
 def as_dense(tensor: Tensor) -> Tensor:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn, optim
 
-from hvd_gossip.train.options import OptimizerConfig
+from hvd_gossip.train.options import OWN, OptimizerConfig
 from hvd_gossip.utils import spec_string
 
 __all__ = ["check_optimizer", "create_optimizer", "mark_hidden_layers"]
@@ -121,15 +121,15 @@ def check_optimizer(config: OptimizerConfig) -> None:
             f"Optimizer {name} is not supported because it {UNFIT[name]}. Use another optimizer or your own training "
             "script."
         )
-    spec_string.check_choice("optimizer.name", name, kinds().keys() - UNFIT.keys())
+    spec_string.check_choice("optimizer.name", name, kinds().keys() - UNFIT.keys() | {OWN})
     if config.nesterov and not (name == "sgd" and config.momentum > 0):
         raise ValueError("--optimizer.nesterov requires --optimizer.name sgd and a positive --optimizer.momentum.")
     if name != "sgd" and config.momentum != OptimizerConfig().momentum:
         raise ValueError(
-            f"--optimizer.momentum {config.momentum} only applies to sgd; {name!r} uses PyTorch's defaults. Remove the "
+            f"--optimizer.momentum {config.momentum} only applies to sgd, but the optimizer is {name!r}. Remove the "
             "option or use sgd."
         )
-    if config.weight_decay and "weight_decay" not in inspect.signature(kinds()[name]).parameters:
+    if name != OWN and config.weight_decay and "weight_decay" not in inspect.signature(kinds()[name]).parameters:
         raise ValueError(
             f"Optimizer {name} has no weight decay, but got {config.weight_decay:g}. Set --optimizer.weight_decay 0."
         )

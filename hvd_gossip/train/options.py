@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Final, Literal
 
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
-__all__ = ["ClockConfig", "DataConfig", "LRScheduleConfig", "OptimizerConfig", "TrainConfig"]
+__all__ = ["OWN", "ClockConfig", "DataConfig", "LRScheduleConfig", "OptimizerConfig", "TrainConfig"]
+
+OWN: Final = "task"
+"""The value of `optimizer.name` and of `lr.decay` with which a function of the task decides."""
 
 
 @dataclass
@@ -18,6 +21,8 @@ class DataConfig:
     """Folder with the task's data. Not needed for acoustic, characters, digits and python_topics."""
     batch_size: PositiveInt | None = None
     """Batch size per replica (default: from the task's recipe)."""
+    accumulation: PositiveInt | None = None
+    """Number of batches whose gradients each replica accumulates for one step (default: from the task's recipe)."""
     dirichlet: PositiveFloat | None = None
     """Dirichlet concentration for non-IID data, e.g. 0.1 for strong label skew (default: equal IID shards)."""
     sharding: Literal["static", "balanced", "dynamic"] = "static"
@@ -42,14 +47,20 @@ class DataConfig:
     """Folders, speakers or files in data.folder that form the test set of acoustic or characters, as a list or
     separated by commas. Names may contain wildcards (default: chosen by names such as test, or else split off)."""
 
+    @property
+    def step_samples(self) -> int:
+        """The number of samples in a full step of one replica, once the recipe is filled in."""
+        assert self.batch_size
+        return self.batch_size * (self.accumulation or 1)
+
 
 @dataclass
 class OptimizerConfig:
     """The local optimizer of each replica."""
 
     name: str | None = None
-    """Lowercase name of a torch.optim optimizer, such as sgd, adamw, rmsprop or muon (default: from the task's recipe,
-    which is adamw for characters and sgd otherwise)."""
+    """Lowercase name of a torch.optim optimizer, such as sgd, adamw, rmsprop or muon (default: task for a task that
+    builds its own, or else from the task's recipe, which is adamw for characters and sgd otherwise)."""
     momentum: NonNegativeFloat = 0.9
     """Momentum factor for sgd."""
     nesterov: bool = False
@@ -75,8 +86,9 @@ class LRScheduleConfig:
     """Epochs of linear warmup to the scaled learning rate (default: from the task's recipe)."""
     warmup_from: Literal["auto", "base", "zero"] = "auto"
     """Whether the warmup starts at the base learning rate or near zero. auto is zero if nothing is scaled."""
-    decay: Literal["cosine", "step", "none"] = "cosine"
-    """Learning rate decay after warmup: cosine annealing to zero, step decay at the milestones, or none."""
+    decay: Literal["auto", "cosine", "step", "none", "task"] = "auto"
+    """Learning rate decay after warmup: cosine annealing to zero, step decay at the milestones, or none. With task, the
+    task's own scheduler replaces both warmup and decay. auto is task if it has one, and cosine otherwise."""
     milestones: list[PositiveFloat] = field(default_factory=lambda: [0.5, 0.75])
     """Fractions of the run at which step decay multiplies the learning rate by factor."""
     factor: PositiveFloat = 0.1
@@ -168,6 +180,8 @@ class TrainConfig:
     probe_every: NonNegativeInt = 0
     """Measure consensus distance, effective learning rate and noise every this many steps; 0 disables it. Each probe
     costs two extra passes and does not change results."""
+    log_every: NonNegativeInt = 50
+    """Log the loss, learning rate, gradient norm and throughput every this many steps; 0 disables it."""
     evaluate_every: PositiveInt = 1
     """Number of epochs between evaluations. The last epoch is always evaluated."""
     init_from: str | None = None
@@ -187,6 +201,9 @@ class TrainConfig:
     (default: the model is written)."""
     epochs: PositiveInt | None = None
     """Number of epochs (default: from the task's recipe)."""
+    steps_per_epoch: NonNegativeInt | None = None
+    """Number of steps in an epoch. Each epoch continues in the data where the last one ended. With 0, an epoch is one
+    pass over the training set (default: from the task's recipe)."""
     n: PositiveInt | None = None
     """Expected number of replicas. A job with a different number of ranks is rejected (default: not checked)."""
     seed: NonNegativeInt = 1

@@ -1,4 +1,4 @@
-"""How n replicas learn: the learning rate over the run, the local optimizer, and the recipe of a task fitted to n.
+"""How n replicas learn: the learning rate over the run, and the recipe of a task fitted to n.
 
 Replicas share the samples: each epoch has fewer steps, at a higher rate.
 """
@@ -9,24 +9,26 @@ import dataclasses
 import itertools
 import math
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
-import torch
+from torch.optim.lr_scheduler import LambdaLR
 
 from hvd_gossip.migrations.runs import EARLIER_SCHEDULE, earlier_recipe
 from hvd_gossip.tasks import Recipe, Task
-from hvd_gossip.train.optimizers import create_optimizer
-from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig
+from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
+from hvd_gossip.utils.torch_internals import mark_step_as_called
 
 __all__ = [
     "SCALING",
     "VERSION",
-    "build_optimizer",
+    "FactorScheduler",
     "check_rate",
     "factor",
     "fit",
     "fit_rate",
+    "optimizer_name",
+    "peak_of",
     "peak_rate",
     "recipe_of",
     "scale",
@@ -101,7 +103,7 @@ def factor(
             return (step + 1) / (warmup + 1)
         if step < warmup:
             return 1 / gain + (1 - 1 / gain) * step / warmup
-        if config.decay == "cosine":
+        if config.decay in ("auto", "cosine"):
             return 0.5 * (1 + math.cos(math.pi * min(1.0, (step - warmup) / max(1, steps - warmup))))
         if config.decay == "step":
             return config.factor ** sum(step >= milestone * steps for milestone in config.milestones)
@@ -117,6 +119,21 @@ def factor(
         return min(value, averaged(step) / scaled) if averaged and is_effective else value
 
     return at
+
+
+class FactorScheduler(LambdaLR):
+    """Sets the learning rate of any step by the result of `factor`."""
+
+    def advance(self, position: int) -> None:
+        """Set the learning rates of the step that follows this many steps."""
+        # PyTorch would warn if a scheduler steps before its optimizer, as it does in a run that keeps earlier epochs.
+        mark_step_as_called(self.optimizer)
+        self.last_epoch = position - 1
+        self.step()
+
+    def rate_of(self, step: int) -> float:
+        """Return the learning rate of the first group in a step."""
+        return float(self.base_lrs[0]) * self.lr_lambdas[0](step)
 
 
 def warmup_steps(config: LRScheduleConfig, steps_per_epoch: int, steps: int) -> int:
@@ -137,6 +154,8 @@ def peak_rate(
     gain = scale(config.lr, min(first, replicas))
     if scaling == "effective":
         reason = f"{base:.3g} times an effective number of neighbors of {gain:g}"
+    elif scaling == "none" and config.optimizer.name == OWN:
+        reason = "not scaled, because the task builds its optimizer"
     elif scaling == "none" and config.optimizer.name not in SCALED_OPTIMIZERS:
         reason = f"not scaled, because {config.optimizer.name} normalizes its steps"
     else:
@@ -146,11 +165,9 @@ def peak_rate(
     return base * gain, reason
 
 
-def build_optimizer(
-    config: OptimizerConfig, schedule: LRScheduleConfig, n: int, parameters: Iterable[torch.nn.Parameter]
-) -> torch.optim.Optimizer:
-    """Return a torch optimizer whose learning rate is scaled for n replicas."""
-    return create_optimizer(config, parameters, (schedule.base or 0.0) * scale(schedule, n))
+def peak_of(schedule: LRScheduleConfig, n: int) -> float:
+    """Return the learning rate that an optimizer of n replicas is created with. `factor` is relative to it."""
+    return (schedule.base or 0.0) * scale(schedule, n)
 
 
 def recipe_of(config: TrainConfig, task: Task) -> Recipe:
@@ -158,6 +175,11 @@ def recipe_of(config: TrainConfig, task: Task) -> Recipe:
     if config.recipe_version in (None, VERSION):
         return task.recipe.for_model(config.model or task.model)
     return Recipe(**earlier_recipe(vars(task.recipe), config.recipe_version))
+
+
+def optimizer_name(config: TrainConfig, task: Task) -> str:
+    """Return the optimizer that the options name, or else the one that the task's learning rate is meant for."""
+    return config.optimizer.name or (OWN if task.optimizer else task.recipe.optimizer)
 
 
 def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
@@ -168,8 +190,12 @@ def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
     recipe = recipe_of(config, task)
     if not (recipe.max_lr or recipe.max_global_batch) or config.fit_recipe is False:
         return recipe
-    shard = math.ceil(len(task.train) / n)
-    batch_size = config.data.batch_size or fit_batch_size(recipe, n, shard, task.min_batch_size)
+    if recipe.steps_per_epoch if config.steps_per_epoch is None else config.steps_per_epoch:
+        # Such a run has a stated length, and no short batches.
+        return recipe
+    accumulation = config.data.accumulation or recipe.accumulation
+    shard = math.ceil(len(task.train) / (n * accumulation))
+    batch_size = config.data.batch_size or fit_batch_size(recipe, n * accumulation, shard, task.min_batch_size)
     return dataclasses.replace(
         recipe,
         batch_size=batch_size,
@@ -192,7 +218,7 @@ def fit_rate(config: TrainConfig, task: Task, n: int, neighbors: float) -> LRSch
         earlier: dict[str, Any] = {key: value for key, value in EARLIER_SCHEDULE.items() if getattr(lr, key) == "auto"}
         lr = dataclasses.replace(lr, **earlier)
     if lr.scaling == "auto":
-        is_scaled = (config.optimizer.name or recipe.optimizer) in SCALED_OPTIMIZERS
+        is_scaled = optimizer_name(config, task) in SCALED_OPTIMIZERS
         lr = dataclasses.replace(lr, scaling="effective" if is_scaled else "none")
     gain = scale(lr, neighbors if lr.scaling == "effective" else n)
     if lr.warmup_from == "auto":
@@ -200,7 +226,11 @@ def fit_rate(config: TrainConfig, task: Task, n: int, neighbors: float) -> LRSch
     base = recipe.lr
     if recipe.max_lr and config.fit_recipe is not False:
         base = min(base, recipe.max_lr / gain)
-    warmup = recipe.warmup_epochs if lr.warmup_epochs is None else lr.warmup_epochs
+    if lr.decay == "auto":
+        lr = dataclasses.replace(lr, decay=OWN if task.scheduler else "cosine")
+    warmup = lr.warmup_epochs
+    if warmup is None:
+        warmup = 0.0 if lr.decay == OWN else recipe.warmup_epochs
     return dataclasses.replace(lr, base=lr.base or base, warmup_epochs=warmup)
 
 
@@ -212,10 +242,12 @@ def check_rate(config: TrainConfig, task: Task) -> None:
     """
     name = config.optimizer.name
     recipe = recipe_of(config, task)
-    if config.lr.base is None and name not in (None, recipe.optimizer) and config.recipe_version in (None, VERSION):
+    meant = OWN if task.optimizer else recipe.optimizer
+    if config.lr.base is None and name not in (None, meant) and config.recipe_version in (None, VERSION):
         raise ValueError(
-            f"The learning rate {recipe.lr:g} of task {task.name!r} is meant for {recipe.optimizer}, but the optimizer "
-            f"is {name}. Set --lr.base, or learning_rates in an experiment."
+            f"The learning rate {recipe.lr:g} of task {task.name!r} is meant for "
+            f"{'its own optimizer' if task.optimizer else meant}, but the optimizer is {name}. Set --lr.base, or "
+            "learning_rates in an experiment."
         )
 
 
@@ -248,7 +280,7 @@ def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task, neighbor
     recipe = task.recipe
     scaled = scale(config.lr, neighbors if config.lr.scaling == "effective" else config.n)
     shard = math.ceil(len(task.train) / config.n)
-    steps = math.ceil(shard / config.data.batch_size)
+    steps = config.steps_per_epoch or math.ceil(shard / config.data.step_samples)
     rate, limit = config.lr.base * scaled, recipe.max_lr or SAFE_SCALE * recipe.lr
     doubts = []
     if (
@@ -260,7 +292,7 @@ def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task, neighbor
     has_shrunk = given.data.batch_size is None and 2 * config.data.batch_size <= recipe.batch_size
     if has_shrunk and recipe.max_lr and rate > 2 * recipe.max_lr:
         doubts.append(f"batches shrink to {config.data.batch_size} at learning rate {rate:.3g} (set --data.batch_size)")
-    if given.epochs is None and config.epochs * steps < MIN_STEPS:
+    if given.epochs is None and not config.steps_per_epoch and config.epochs * steps < MIN_STEPS:
         doubts.append(f"training ends after step {config.epochs * steps} (use --epochs {math.ceil(MIN_STEPS / steps)})")
     if given.data.batch_size is None and shard < (needed := SMALL_BATCH * recipe.batch_size):
         most = max(1, int(len(task.train) / needed))

@@ -29,16 +29,19 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
-from hvd_gossip.train import adaptive_graph, config as configuration, recipe
+from hvd_gossip.train import adaptive_graph, config as configuration, own_recipe, recipe
 from hvd_gossip.train.adaptive_graph import AdaRule
 from hvd_gossip.train.neighbors import count_neighbors
 from hvd_gossip.train.optimizers import mark_hidden_layers
-from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
+from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
 from hvd_gossip.utils.seeding import Seeds
 
-__all__ = ["Setup", "build", "check", "count_steps", "select_samples"]
+__all__ = ["Setup", "build", "check", "count_epoch_samples", "count_steps", "select_samples"]
+
+MAX_EPOCH_SAMPLES = 10**9
+"""A process may hold the indices of an epoch in memory."""
 
 
 class Setup(NamedTuple):
@@ -51,6 +54,7 @@ class Setup(NamedTuple):
         schedule: round -> graph, of replicas or of groups of them.
         conventions: those that the run was begun with.
         name: what the user calls the method, if that is not its spec string.
+        epoch_samples: the number of samples in an epoch of all replicas, or None if it is a pass over the data.
     """
 
     config: TrainConfig
@@ -59,6 +63,7 @@ class Setup(NamedTuple):
     schedule: Schedule
     conventions: Conventions = Conventions()
     name: str | None = None
+    epoch_samples: int | None = None
 
     @property
     def seeds(self) -> Seeds:
@@ -103,11 +108,13 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
     if config.data.dirichlet is not None:
         skew_labels(task)
     task = select_samples(task, config)
-    check_samples(task, config.data, n)
+    check_samples(task, config, n)
     config = keep_recipe(config, n)
     resolved = configuration.resolve(config, task, n)
     recipe.check_rate(config, task)
     task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
+    own_recipe.check_options(resolved, task)
+    epoch_samples = count_epoch_samples(resolved, n)
     steps = count_steps(resolved, task, n)
     ada_rule = ada_rule or adaptive_graph.choose_rule(resolved, n)
     spec = adaptive_graph.fit_to_length(resolved, method_of(config), steps, ada_rule)
@@ -120,13 +127,41 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
     if resolved.optimizer.name == "muon":
         models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}
         task = dataclasses.replace(task, models=models)
-    return Setup(resolved, task, method, graph, run_folder.read_conventions(first_part(resolved, n)))
+    conventions = run_folder.read_conventions(first_part(resolved, n))
+    return Setup(resolved, task, method, graph, conventions, epoch_samples=epoch_samples)
 
 
 def count_steps(config: TrainConfig, task: Task, n: int) -> int:
     """Return the number of steps of a run on equal shards, whose recipe is filled in."""
-    assert config.epochs and config.data.batch_size
-    return config.epochs * math.ceil(math.ceil(len(task.train) / n) / config.data.batch_size)
+    assert config.epochs
+    samples = count_epoch_samples(config, n) or len(task.train)
+    return config.epochs * math.ceil(math.ceil(samples / n) / config.data.step_samples)
+
+
+def count_epoch_samples(config: TrainConfig, n: int) -> int | None:
+    """Return the samples in an epoch of a given number of steps, or None if an epoch is a pass over the data.
+
+    A run that keeps the epochs of another one also keeps their samples, so that it neither repeats nor skips any.
+
+    Raises:
+        ValueError: the epoch is too long, or the other run had epochs of another length.
+    """
+    folder = configuration.run_path(config, n)
+    if config.keep_epochs and config.init_from:
+        for run in (folder, Path(config.init_from).expanduser()):
+            if not run_folder.has_begun(run):
+                continue
+            steps = run_folder.read_config(run / run_folder.CONFIG)["steps_per_epoch"]
+            if steps != config.steps_per_epoch:
+                raise ValueError(f"--keep_epochs needs the epochs of {run}. Set --steps_per_epoch {steps}.")
+            return run_folder.read_about(run).get("epoch_samples")
+    samples = (config.steps_per_epoch or 0) * config.data.step_samples * n
+    if samples > MAX_EPOCH_SAMPLES:
+        raise ValueError(
+            f"An epoch may have at most {MAX_EPOCH_SAMPLES:,} samples, but {config.steps_per_epoch:,} steps of {n:,} "
+            f"replicas have {samples:,}. Lower --steps_per_epoch, and raise --epochs."
+        )
+    return samples or None
 
 
 def build_for_muon(constructor: Callable[[], nn.Module]) -> nn.Module:
@@ -176,12 +211,12 @@ def keep_recipe(config: TrainConfig, n: int) -> TrainConfig:
     return dataclasses.replace(config, **{name: rules[name] for name in missing})
 
 
-def check_samples(task: Task, data: DataConfig, n: int) -> None:
+def check_samples(task: Task, config: TrainConfig, n: int) -> None:
     """Check that there is a training sample for each replica, and a whole batch.
 
     Args:
         task: with its data.
-        data: as the user has asked for it.
+        config: as the user gave it.
         n: the number of replicas.
 
     Raises:
@@ -195,8 +230,11 @@ def check_samples(task: Task, data: DataConfig, n: int) -> None:
             f"Cannot train {n:,} replicas on the {len(task.train):,} training samples of task {task.name!r}. Use at "
             "most one replica per sample."
         )
-    shard, has_equal_shards = -(-len(task.train) // n), data.sharding != "dynamic" and data.dirichlet is None
-    if has_equal_shards and data.batch_size is not None and data.batch_size > shard:
+    data = config.data
+    shard = -(-len(task.train) // n)
+    has_equal_shards = data.sharding != "dynamic" and data.dirichlet is None
+    is_one_pass = not (config.steps_per_epoch or task.recipe.steps_per_epoch)
+    if has_equal_shards and is_one_pass and data.batch_size is not None and data.batch_size > shard:
         text = f"--data.batch_size is {data.batch_size:,}, but each of {n:,} replicas has at most {shard:,} samples"
         warnings.warn(f"{text}, so every epoch is a single, smaller batch.", stacklevel=2)
 

@@ -5,14 +5,11 @@ from __future__ import annotations
 import signal
 import sys
 import time
-import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
-
-from torch.optim.lr_scheduler import LambdaLR
 
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
@@ -35,6 +32,8 @@ from hvd_gossip.train.interruptions import (
     StoppedError,
     parse_interval,
 )
+from hvd_gossip.train.options import OWN
+from hvd_gossip.train.own_recipe import OwnScheduler, hyperparameters
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Saved, Stage, complete_checkpoints, read_files
 from hvd_gossip.train.records.checksums import check_finished, record_checksums
@@ -63,25 +62,17 @@ class TrainState:
     """
 
     replicas: Backend
-    lr_scheduler: LambdaLR
+    lr_scheduler: recipe.FactorScheduler | OwnScheduler
     schedule: Schedule
     epoch: int = 0
     current: EpochState = field(default_factory=EpochState)
-
-    def advance(self, position: int) -> None:
-        """Set the learning rate of the step that follows so many steps."""
-        self.lr_scheduler.last_epoch = position - 1
-        self.lr_scheduler.step()
 
     def begin_epoch(self, epoch: int, current: EpochState | None = None) -> None:
         """Go on at the beginning of an epoch, or after what other replicas have done of it."""
         self.epoch = epoch
         self.current = current or EpochState()
         self.replicas.stepper.step_count = steps = epoch * self.replicas.steps_per_epoch + self.current.step
-        with warnings.catch_warnings():
-            # Torch expects a step of the optimizer before the first change of its rate.
-            warnings.simplefilter("ignore", UserWarning)
-            self.advance(steps)
+        self.lr_scheduler.advance(steps)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as values that `torch.load` reads with `weights_only`."""
@@ -131,14 +122,21 @@ class Trainer:
         averaged = parts.scaling_neighbors(self.steps)
         self._peak_lr, self._lr_reason = recipe.peak_rate(config, parts.task.recipe, self.steps, averaged)
         factor = recipe.factor(config.lr, config.n, self.steps, steps, count, averaged)
-        self.state = TrainState(backend, LambdaLR(backend.optimizer, factor), parts.schedule)
-        rate = float(self.state.lr_scheduler.base_lrs[0])
-        self._divergence = DivergenceCheck(parts, backend, lambda step: rate * factor(step))
+        scheduler = self.group.run_collectively(lambda: self._build_scheduler(factor))
+        self.state = TrainState(backend, scheduler, parts.schedule)
+        self._divergence = DivergenceCheck(parts, backend, scheduler.rate_of)
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
-        self._recorder = Recorder(self.group, config, self.steps, self.task.metric)
+        own = hyperparameters(backend.optimizer) if config.optimizer.name == OWN else {}
+        self._recorder = Recorder(self.group, config, self.steps, self.task, own)
+        self._epoch_samples = parts.epoch_samples
         self._hints = TimeHints(config, backend.loader.workers)
         self._algorithm = parts.algorithm
         self._used_schedule = parts.schedule if parts.has_graph else None
+
+    def _build_scheduler(self, factor: Callable[[int], float]) -> recipe.FactorScheduler | OwnScheduler:
+        if self.config.lr.decay == OWN:
+            return OwnScheduler(self.config, self.task, self.backend.optimizer, self.steps * self.epochs, factor)
+        return recipe.FactorScheduler(self.backend.optimizer, factor)
 
     def run(self) -> Path | None:
         """Train all epochs that are not done yet, and return the run folder.
@@ -159,7 +157,8 @@ class Trainer:
                 return self.folder
             self._resume()
             was_done = state.epoch >= self.epochs
-            self.group.run_collectively(lambda: recorder.open(state.epoch))
+            self.group.run_collectively(lambda: recorder.open(state.epoch, state.current.step))
+            self._follow_stored_scores()
             self._interruptions = Interruptions(
                 lambda: self.group.rank == 0,
                 backend.compare_requests,
@@ -186,6 +185,13 @@ class Trainer:
                 self._checkpoints.remove_all()
             self.group.barrier()
             return self.folder
+
+    def _follow_stored_scores(self) -> None:
+        """Give a scheduler that follows evaluations those of the epochs that are done."""
+        scheduler = self.state.lr_scheduler
+        if isinstance(scheduler, OwnScheduler) and scheduler.follows_scores:
+            path = self.folder / "metrics.jsonl"
+            scheduler.follow(from_first(self.group, lambda: list(map(scheduler.score_of, read(path)))))
 
     def _keeps_model(self) -> bool:
         """Return whether a run that had ended before has its model already."""
@@ -237,6 +243,8 @@ class Trainer:
         if self._divergence.is_in(record):
             self._end_diverged(epoch)
         self._divergence.warn_of_epoch(record)
+        if isinstance(scheduler := self.state.lr_scheduler, OwnScheduler) and scheduler.follows_scores:
+            scheduler.follow([scheduler.score_of(record)])
         self._end_epoch(record, begin, evaluation)
 
     def _end_epoch(self, record: dict[str, Any], begin: float, evaluation: float) -> None:
@@ -279,21 +287,22 @@ class Trainer:
     def _take_steps(self, epoch: int) -> Request:
         """Take the steps of one epoch that are not done yet; return what interrupts it, or nothing at its end."""
         backend, current, log = self.backend, self.state.current, self._recorder.log
-        if log:
-            log.begin(epoch + 1, current.step)
         begin = self._now() - current.seconds
         before = backend.stepper.traffic.since(current.traffic)
         backend.start_epoch(epoch, current.step)
+        if log:
+            log.begin(epoch + 1, current.step, backend.position)
         while backend.load_batches():
             step = epoch * self.steps + current.step
+            lr = backend.optimizer.param_groups[0]["lr"]
             if self.config.probe_every and step % self.config.probe_every == 0:
-                probe = backend.probe(backend.optimizer.param_groups[0]["lr"])
+                probe = backend.probe(lr)
                 current.probes.append({"step": step, **probe._asdict()})
             backend.step()
-            self.state.advance(backend.position)
+            self.state.lr_scheduler.advance(backend.position)
             current.step += 1
             if log:
-                log.step()
+                log.step(backend.position, lr, backend.epoch_samples / self.steps, backend.measure_step)
             request = self._request_after_step()
             if request and backend.has_common_steps:
                 self._count_costs(begin, before)
@@ -342,7 +351,7 @@ class Trainer:
 
     def _costs(self, steps: int) -> dict[str, Any]:
         """Return what so many steps of the epoch have cost."""
-        samples = len(self.task.train) * steps // self.steps
+        samples = self.backend.epoch_samples * steps // self.steps
         return cost_entries(self.group, self.state.current, steps, samples)
 
     def _choose_graph(self, record: dict[str, Any]) -> dict[str, Any]:
@@ -354,7 +363,7 @@ class Trainer:
             measured = self.group.bcast(record.get("dispersion", {}).get(schedule.measure))
         decision = schedule.decide(record["epoch"], measured)
         if self.config.lr.scaling in ("effective", "neighbors"):
-            self.state.advance(self.backend.position)
+            self.state.lr_scheduler.advance(self.backend.position)
         return {"next_neighbors": decision.k, "measured": measured, "reason": decision.reason}
 
     def _interrupt(self, epoch: int, request: Request) -> None:
@@ -442,6 +451,7 @@ class Trainer:
             loaded_files(self.config.extension),
             self.backend.allreduce_backend,
             self._peak_lr,
+            self._epoch_samples,
         )
 
     def _compare_inputs(self, origin: Path | None, done: int) -> None:
@@ -507,9 +517,9 @@ class Trainer:
         (epoch, step), place = initial_model.newest(run)
         if not (step and self.config.elastic and self.backend.has_common_steps and epoch < self.epochs):
             return min(epoch, self.epochs), None
-        saved = read_config(run / CONFIG)
-        samples = step * saved["n"] * saved["data"]["batch_size"]
+        saved = configuration.flat(read_config(run / CONFIG))
+        samples = step * saved["n"] * saved["data.batch_size"] * saved["data.accumulation"]
         current = read_epoch_state(next(read_files(place)))
-        assert self.config.n and self.config.data.batch_size
-        current.step = min(samples // (self.config.n * self.config.data.batch_size), self.steps - 1)
+        assert self.config.n
+        current.step = min(samples // (self.config.n * self.config.data.step_samples), self.steps - 1)
         return epoch, current

@@ -12,6 +12,7 @@ from hvd_gossip.models import IMAGE_MODELS, SPEECH_MODELS, TEXT_MODELS
 from hvd_gossip.tasks.user_task import check_kinds
 from hvd_gossip.train import recipe
 from hvd_gossip.train.config import resolve
+from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import TrainConfig
 
 WORD_MODELS = [*TEXT_MODELS, "lstm_small"]
@@ -47,7 +48,7 @@ def test_a_bundled_pair_learns_at_its_highest_default_rate(name, model):
     config = resolve(TrainConfig(task=name, model=model), task, 96)
     torch.manual_seed(1)
     network = task.models[model]()
-    optimizer = recipe.build_optimizer(config.optimizer, config.lr, 96, network.parameters())
+    optimizer = create_optimizer(config.optimizer, network.parameters(), recipe.peak_of(config.lr, 96))
     factor = recipe.factor(config.lr, 96, WARMUP, STEPS)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
     losses = []

@@ -35,7 +35,7 @@ def seen(folder: Path) -> EventAccumulator:
 
 
 def test_curves_and_dispersion_are_there_before_the_run_is_over(tmp_path: Path) -> None:
-    events = Events(tmp_path, 0, {"graph": "ring", "n": 4, "seed": None}, ACCURACY)
+    events = Events(tmp_path, 0, 0, {"graph": "ring", "n": 4, "seed": None}, ACCURACY)
     for epoch in (1, 2):
         events.epoch(record(epoch, dispersion={"gini": 0.1 * epoch}), None)
     found = seen(tmp_path)
@@ -46,7 +46,7 @@ def test_curves_and_dispersion_are_there_before_the_run_is_over(tmp_path: Path) 
 
 
 def test_hyper_parameters_stand_beside_the_metric(tmp_path: Path) -> None:
-    events = Events(tmp_path, 0, {"graph": "ring", "n": 4, "overlap": False, "data.dirichlet": None}, PERPLEXITY)
+    events = Events(tmp_path, 0, 0, {"graph": "ring", "n": 4, "overlap": False, "data.dirichlet": None}, PERPLEXITY)
     events.epoch({"epoch": 1, "perplexity": 50.0}, None)
     found = seen(tmp_path)
     told = found.summary_metadata[HPARAMS].plugin_data.content.decode("latin-1")
@@ -60,7 +60,7 @@ def test_hyper_parameters_stand_beside_the_metric(tmp_path: Path) -> None:
 
 def test_a_graph_is_drawn_when_it_has_other_edges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tensorboard, "SECONDS_BEFORE_DRAWING", 0.0)
-    events, graph = Events(tmp_path, 0, {}, ACCURACY), schedule("ada:k0=6,gamma=2", 8)
+    events, graph = Events(tmp_path, 0, 0, {}, ACCURACY), schedule("ada:k0=6,gamma=2", 8)
     for epoch in range(5):
         events.epoch(record(epoch + 1), graph(0, epoch))
     events.close()
@@ -71,14 +71,14 @@ def test_a_graph_is_drawn_when_it_has_other_edges(tmp_path: Path, monkeypatch: p
 
 def test_large_graphs_are_not_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tensorboard, "SECONDS_BEFORE_DRAWING", 0.0)
-    events = Events(tmp_path, 0, {}, ACCURACY)
+    events = Events(tmp_path, 0, 0, {}, ACCURACY)
     events.epoch(record(1), schedule("ring", MAX_DRAWN_REPLICAS + 1)(0, 0))
     events.close()
     assert not seen(tmp_path).Tags()["images"]
 
 
 def test_nothing_is_drawn_in_the_first_minute(tmp_path: Path) -> None:
-    events = Events(tmp_path, 0, {}, ACCURACY)
+    events = Events(tmp_path, 0, 0, {}, ACCURACY)
     events.epoch(record(1), schedule("ring", 4)(0, 0))
     events.close()
     assert not seen(tmp_path).Tags()["images"]

@@ -32,7 +32,7 @@ def test_the_same_run_may_come_back_but_not_while_another_job_is_there(tmp_path)
 def test_a_survivor_takes_over_while_the_dead_rank_still_has_the_lock(tmp_path):
     dead = claim(tmp_path, VALUES)
     config = TrainConfig(run=str(tmp_path), epochs=2, progress="none")
-    with Recorder(SimpleNamespace(rank=0), config, 1, ACCURACY) as survivor:
+    with Recorder(SimpleNamespace(rank=0), config, 1, SimpleNamespace(metric=ACCURACY, log=None), {}) as survivor:
         survivor.take_over(0)
         assert survivor.log
         dead.close()

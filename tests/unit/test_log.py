@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from hvd_gossip.tasks import ACCURACY
+from hvd_gossip.tasks import ACCURACY, Task
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.log import Log, finite, line, read
 from hvd_gossip.train.records.tensorboard import SCALARS
@@ -24,6 +24,11 @@ def record(epoch: int, **changed: Any) -> dict[str, Any]:
     """A made-up record of an epoch."""
     ours = ("accuracy", "accuracy_mean", "accuracy_worst", *SCALARS)
     return {"epoch": epoch, **dict.fromkeys(ours, 0.5), "losses": [0.5, 0.25], **changed}
+
+
+def open_log(folder, done, epochs, progress="none"):
+    config = TrainConfig(run=str(folder), epochs=epochs, progress=progress)
+    return Log(config, Task("task", [], [], {}, ""), {}, steps=3, done=done, step=0)
 
 
 @settings(deadline=None)
@@ -65,9 +70,7 @@ def test_a_last_line_cut_anywhere_is_left_out(tmp_path: Path) -> None:
 
 
 def test_epochs_are_written_and_read_back(tmp_path: Path) -> None:
-    log = Log(tmp_path, done=0, epochs=2, steps=3, config=TrainConfig(progress="none"), metric=ACCURACY)
-    log.begin(1)
-    log.step()
+    log = open_log(tmp_path, done=0, epochs=2)
     log.epoch(record(1, train_loss=math.nan, losses=[math.inf, 1.0]))
     log.epoch(record(2))
     log.close()
@@ -80,7 +83,7 @@ def test_epochs_are_written_and_read_back(tmp_path: Path) -> None:
 def test_records_after_the_last_checkpoint_are_dropped_on_resuming(tmp_path: Path) -> None:
     path = tmp_path / "metrics.jsonl"
     path.write_text("".join(json.dumps(record(epoch)) + "\n" for epoch in (1, 2, 3)) + '{"epoch": 4, "ra')
-    log = Log(tmp_path, done=2, epochs=4, steps=3, config=TrainConfig(progress="none"), metric=ACCURACY)
+    log = open_log(tmp_path, done=2, epochs=4)
     assert [entry["epoch"] for entry in read(path)] == [1, 2]
     log.epoch(record(3, loss=0.125))
     log.close()
@@ -92,7 +95,7 @@ def test_records_after_the_last_checkpoint_are_dropped_on_resuming(tmp_path: Pat
 def test_lines_are_shown_where_nobody_watches(
     tmp_path: Path, capsys: pytest.CaptureFixture, progress: str, lines: int
 ) -> None:
-    log = Log(tmp_path, done=0, epochs=2, steps=3, config=TrainConfig(progress=progress), metric=ACCURACY)
+    log = open_log(tmp_path, done=0, epochs=2, progress=progress)
     log.epoch(record(1))
     log.close()
     shown = [text for text in capsys.readouterr().out.splitlines() if text]

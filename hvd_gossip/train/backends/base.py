@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -16,6 +18,9 @@ from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.sim.gradients import Loss
+from hvd_gossip.train import own_recipe
+from hvd_gossip.train.backends.accumulation import accumulate
 from hvd_gossip.train.backends.computation import Computation, choose_precision, warn_of_float16
 from hvd_gossip.train.backends.device import capability
 from hvd_gossip.train.backends.evaluation import Evaluator
@@ -26,10 +31,11 @@ from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
 from hvd_gossip.train.config import parse_failures
 from hvd_gossip.train.interruptions import Request, StopCheck, StoppedError
 from hvd_gossip.train.norms import NormRecorder
+from hvd_gossip.train.options import OWN
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.records.merged import portable_state
-from hvd_gossip.train.setup import Setup
+from hvd_gossip.train.setup import Setup, count_steps
 
 __all__ = ["Backend"]
 
@@ -64,6 +70,7 @@ class Backend(ABC):
         task: with the defaults that depend on the model.
         computation: its precision, memory format and compilation.
         loader: reads all batches of this process.
+        epoch_samples: the number of samples in an epoch of all replicas.
         steps_per_epoch: until the last replica has used its shard.
         optimizer: where the learning rate is set.
         stepper: counts steps and traffic.
@@ -96,6 +103,9 @@ class Backend(ABC):
         self.model: nn.Module = built[0]
         self._setup: Setup = built[1]
         self.task = self._setup.task
+        self.epoch_samples = setup.epoch_samples or len(self.task.train)
+        self._accumulates = (setup.config.data.accumulation or 1) > 1
+        group.run_collectively(self._try_own_recipe)
         oldest = min(group.allgather(capability(device)))
         self.computation: Computation = group.run_collectively(lambda: self._build_computation(oldest))
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
@@ -107,6 +117,15 @@ class Backend(ABC):
         self._failures = parse_failures(setup.config.failures, setup.config.n or self.replicas)
         self._died: list[dict[str, Any]] = []
         self._replacements: list[dict[str, Any]] = []
+
+    def _try_own_recipe(self) -> None:
+        config = self._setup.config
+        if OWN in (config.optimizer.name, config.lr.decay):
+            own_recipe.prepare(config, self.task, self.model, count_steps(config, self.task, self.replicas))
+
+    def _step_loss(self, loss: Loss, backward: Callable[[Tensor], object] | None = None) -> Loss:
+        """Return the function that computes the loss of a step, given that of a batch; see `accumulate`."""
+        return partial(accumulate, loss, backward) if self._accumulates else loss
 
     def _build_computation(self, capability: int) -> Computation:
         precision = choose_precision(self._setup.config.precision or "fp32", capability, self.model, self.is_simulated)
@@ -139,6 +158,19 @@ class Backend(ABC):
     @abstractmethod
     def step(self) -> None:
         """Take one step on the loaded batches."""
+
+    def measure_step(self) -> Tensor:
+        """Return the first replica's newest loss and its gradient norm before clipping, without waiting for a GPU."""
+        missing = torch.full((), torch.nan, device=self._device)
+        values = [missing if value is None else value for value in (self._newest_loss(), self._gradient_norm())]
+        return torch.stack([value.reshape(()).float() for value in values])
+
+    def _newest_loss(self) -> Tensor | None:
+        return self._losses.tensor()[-1].flatten()[0] if self._losses else None
+
+    @abstractmethod
+    def _gradient_norm(self) -> Tensor | None:
+        """Return the norm that the first replica's gradient had in the last step, before it was clipped."""
 
     @abstractmethod
     def newest_losses(self) -> list[float]:
@@ -235,11 +267,20 @@ class Backend(ABC):
         return Request.NOTHING
 
     def mean_losses(self) -> list[float | None]:
-        """Return each replica's mean training loss of the epoch; None for one without data."""
+        """Return each replica's mean training loss of the epoch; None for one without labeled data."""
         counted = self.losses()
         if self.skips_overflows:
             counted = [losses[losses.isfinite()] if losses.isfinite().any() else losses for losses in counted]
+        elif any(losses.isnan().any() for losses in counted) and self.has_finite_parameters():
+            counted = [losses[~losses.isnan()] for losses in counted]
         return [float(losses.mean()) if len(losses) else None for losses in counted]
+
+    def has_finite_parameters(self) -> bool:
+        """Return whether the replicas are intact. If so, a loss of NaN was the mean over a batch without labels."""
+        return all(bool(tensor.isfinite().all()) for tensor in self._parameters())
+
+    def _parameters(self) -> Iterable[Tensor]:
+        return (parameter for parameter in self.model.parameters() if parameter.requires_grad)
 
     @property
     def skips_overflows(self) -> bool:
@@ -251,7 +292,7 @@ class Backend(ABC):
         losses = [loss for replicas in self.group.allgather(self.mean_losses()) for loss in replicas]
         known = [loss for loss in losses if loss is not None]
         return {
-            "train_loss": sum(known) / max(1, len(known)),
+            "train_loss": sum(known) / len(known) if known else math.nan,
             "train_loss_replicas": losses,
             **(self.test_results(epoch, check, self._setup.config.evaluate != "averaged") if is_evaluated else {}),
             "consensus_distance": self._consensus_distance(),

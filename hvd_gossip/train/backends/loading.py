@@ -15,8 +15,9 @@ from torch.utils.data import DataLoader
 
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import SampleError
-from hvd_gossip.tasks.datasets import fetch_augmented
+from hvd_gossip.tasks.datasets import fetch_augmented, targets_of
 from hvd_gossip.tasks.user_task import may_draw_numbers
+from hvd_gossip.train.backends.accumulation import split_indices, weighted_batches
 from hvd_gossip.train.backends.batch_buffers import BatchBuffers, Delivery, free_shared_memory
 from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
 from hvd_gossip.train.setup import Setup
@@ -36,7 +37,7 @@ __all__ = [
 ]
 
 Batch = tuple[Any, Any]
-"""Inputs and targets, as `hvd_gossip.tasks.datasets.fetch` returns them."""
+"""Inputs and targets, as `hvd_gossip.tasks.datasets.fetch` returns them, or the `MicroBatches` of a step."""
 
 MAX_PREFETCHED = 64
 """Batches of a simulation that are read ahead."""
@@ -65,16 +66,25 @@ class BatchReader:
             the caller augments them.
         channels_last: the memory format of images.
         seeds: for what the datasets of a task file draw in all other cases.
+        micro_batch_size: with gradient accumulation, the size of the batches that a training key is divided into.
     """
 
     def __init__(
-        self, task: Task, seed: int | None = None, channels_last: bool = False, seeds: Seeds | None = None
+        self,
+        task: Task,
+        seed: int | None = None,
+        channels_last: bool = False,
+        seeds: Seeds | None = None,
+        micro_batch_size: int | None = None,
     ) -> None:
         # A worker imports a task file when it unpickles the samples, so they have to come before `augment`.
         self._train = task.train
         self._test = task.test
         self._augment = None if seed is None else task.augment
         self._seed = seed
+        self._micro_batch_size = micro_batch_size
+        self._minimum = task.min_batch_size
+        self._batch_weight = task.batch_weight
         self._seeds = seeds if seeds and any(map(may_draw_numbers, (task.train, task.test))) else Seeds()
         self._format = torch.channels_last if channels_last else torch.contiguous_format
 
@@ -82,10 +92,21 @@ class BatchReader:
     def of(cls, setup: Setup, channels_last: bool) -> BatchReader:
         """Return the reader of a run."""
         seed = setup.config.seed if setup.task.recipe.seed_batches else None
-        return cls(setup.task, seed, channels_last, setup.seeds)
+        data = setup.config.data
+        micro_batch_size = data.batch_size if data.step_samples != data.batch_size else None
+        return cls(setup.task, seed, channels_last, setup.seeds, micro_batch_size)
 
     def read(self, key: BatchKey) -> Batch:
-        """Return a batch."""
+        """Return a test batch, or the training data of a step."""
+        if key.epoch is None or self._micro_batch_size is None:
+            return self._read(key)
+        parts = split_indices(key.indices, self._micro_batch_size, self._minimum)
+        batches = [self._read(BatchKey(indices, key.epoch)) for indices in parts]
+        pairs = zip(batches, parts, strict=True)
+        counts = [float(self._batch_weight(targets_of(*batch), len(indices))) for batch, indices in pairs]
+        return weighted_batches(batches, counts)
+
+    def _read(self, key: BatchKey) -> Batch:
         # A seed does not depend on who reads the batch: a worker, a resumed run, or the heir of a dead rank.
         if key.epoch is None:
             with self._seeds.use(Purpose.TEST, *key.indices):
@@ -139,8 +160,7 @@ def raise_if_error(batch: Batch | Delivery | SampleError) -> Batch:
     """Return an item of a `BatchReader`, or raise it if it is an error."""
     if isinstance(batch, SampleError):
         raise batch
-    inputs, targets = batch.batch if isinstance(batch, Delivery) else batch
-    return inputs, targets
+    return batch.batch if isinstance(batch, Delivery) else batch
 
 
 class Keys:

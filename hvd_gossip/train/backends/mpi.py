@@ -25,14 +25,16 @@ from hvd_gossip.tasks import is_user_task
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.averaging import copy_mean
 from hvd_gossip.train.backends import device as devices, initial_model
+from hvd_gossip.train.backends.accumulation import MicroBatches
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.interruptions import Request, StopCheck
-from hvd_gossip.train.norms import NormRecorder, tensor_norms
+from hvd_gossip.train.norms import NormRecorder, tensor_norms, total_norm
 from hvd_gossip.train.options import DataConfig
-from hvd_gossip.train.recipe import build_optimizer
+from hvd_gossip.train.own_recipe import local_optimizer
+from hvd_gossip.train.recipe import peak_of
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
@@ -130,6 +132,7 @@ class MPIBackend(Backend):
         self.optimizer.gossip.observers.append(self._observe_norms)
         self._batch: Batch | None = None
         self._weight = 1.0
+        self._unclipped_norm: Tensor | None = None
         self._recorded_losses = 0
         self._number = ranks.recovery.numbers[ranks.rank] if ranks.recovery else ranks.rank
         self._replacements = [job.replacement._asdict()] if job.replacement else []
@@ -167,7 +170,7 @@ class MPIBackend(Backend):
         config, size = setup.config, self.group.size
         overlaps = config.overlap and setup.algorithm.capabilities.overlaps_forward
         return hvd.DistributedOptimizer(
-            build_optimizer(config.optimizer, config.lr, size, self.model.parameters()),
+            local_optimizer(config, self.task, self.model, peak_of(config.lr, size)),
             self.model.named_parameters(),
             graph=setup.schedule if setup.has_graph else None,
             algorithm=config.algorithm if config.fit_to_link else setup.algorithm,
@@ -249,7 +252,7 @@ class MPIBackend(Backend):
         def loss() -> Tensor:
             assert batch is not None
             with self._python_numbers():
-                return self.computation.plain_loss(self.model, *batch)
+                return self._step_loss(self.computation.plain_loss)(self.model, *batch)
 
         return hvd.probe(self.model, loss if batch else None, rate)
 
@@ -264,13 +267,15 @@ class MPIBackend(Backend):
         """Take one step; without a batch of its own a replica takes part in the average all the same."""
         if self._number in self._failures.get(self.optimizer.gossip.step_count, ()):
             os.kill(os.getpid(), signal.SIGKILL)
+        self._unclipped_norm = None
+        if isinstance(self._batch, MicroBatches):
+            self.optimizer.set_backward_passes_per_step(len(self._batch.batches))
         if self._batch is not None:
             statistics = [tensor for norm in self._batch_norms for tensor in batch_norm.statistics_of(norm)[:2]]
             before = torch.cat(statistics) if statistics else None
             with self._python_numbers():
-                loss = self.computation.loss(self.model, *self._batch)
-                weighted = loss if self._weight == 1 else loss * self._weight
-                self._scaler.scale(weighted).backward()
+                loss = self._step_loss(self.computation.loss, self._backward)(self.model, *self._batch)
+                self._backward(loss)
             # The scaler skips a step that overflows, but BatchNorm would keep its infinities for good.
             if before is not None and not loss.isfinite():
                 for tensor, values in zip(statistics, before.split(list(map(len, statistics))), strict=True):
@@ -281,6 +286,10 @@ class MPIBackend(Backend):
         else:
             self.optimizer.step()
         self._take_over()
+
+    def _backward(self, loss: Tensor) -> None:
+        weighted = loss if self._weight == 1 else loss * self._weight
+        self._scaler.scale(weighted).backward()
 
     def _unscale_clip_and_step(self) -> None:
         """Follow Horovod's order of calls, in which the mean gradient is clipped if the algorithm takes one."""
@@ -303,7 +312,12 @@ class MPIBackend(Backend):
         if not gossip.shares_gradients:
             # Clipping must not cancel the weight of a balanced batch.
             limit *= self._weight
-        nn.utils.clip_grad_norm_(parameters, limit)
+        self._unclipped_norm = nn.utils.clip_grad_norm_(parameters, limit)
+
+    def _gradient_norm(self) -> Tensor | None:
+        if self._unclipped_norm is not None:
+            return self._unclipped_norm
+        return total_norm([parameter.grad for parameter in self.model.parameters() if parameter.grad is not None])
 
     def details(self) -> dict[str, Any]:
         """Return which ranks have died in this epoch, and which have taken the places of others before it."""

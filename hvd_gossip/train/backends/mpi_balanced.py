@@ -6,6 +6,7 @@ from hvd_gossip.balance.loader import BalancedLoader
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.train.backends.loading import Batch, TrainingSet, raise_if_error
 from hvd_gossip.train.backends.mpi import MPIBackend
+from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["BalancedMPIBackend"]
@@ -17,13 +18,15 @@ class BalancedMPIBackend(MPIBackend):
     def __init__(self, setup: Setup, ranks: World) -> None:
         super().__init__(setup, ranks)
         config = setup.config
-        batch_size = config.data.batch_size
-        assert batch_size is not None
+        sampler = None
+        if setup.epoch_samples:
+            sampler = Batches(self.task, config.data, 1, 0, config.seed, length=setup.epoch_samples).sampler
         self._samples = TrainingSet(self.loader.reader, len(self.task.train), self.task.min_batch_size)
         self._balanced = BalancedLoader(
             self._samples,
-            batch_size,
-            shuffle=True,
+            config.data.step_samples,
+            shuffle=sampler is None,
+            sampler=sampler,
             seed=config.seed,
             min_batch_size=self.task.min_batch_size,
             **self.loader.options,

@@ -26,11 +26,30 @@ __all__ = [
     "ExactSampler",
     "PaddedSampler",
     "count_batches",
+    "cut_batch",
 ]
 
 FEISTEL_ROUNDS = 6
 MAX_SHUFFLED = 4_000_000
 """Shuffling the 34 million windows of 2,000 hours of speech would take every rank seconds and 0.3 GB in each epoch."""
+
+
+def epoch_order(order_of: Callable[[int], np.ndarray], count: int, length: int, epoch: int) -> np.ndarray:
+    """Return the samples of an epoch, which continues in the passes over the data where the last one ended.
+
+    Args:
+        order_of: returns the order of a pass, given its number.
+        count: the number of samples in a pass.
+        length: the number of samples in an epoch.
+        epoch: counted from 0.
+
+    Example:
+        >>> epoch_order(lambda number: np.arange(3) + 10 * number, 3, length=2, epoch=1).tolist()
+        [2, 10]
+    """
+    first, start = divmod(epoch * length, count)
+    passes = range(first, first + math.ceil((start + length) / count))
+    return np.concatenate([order_of(number) for number in passes])[start : start + length]
 
 
 class DirichletSampler(Sampler[int]):
@@ -44,12 +63,15 @@ class DirichletSampler(Sampler[int]):
         size: the number of replicas.
         rank: this replica.
         seed: determines the shards and, with the epoch, their order.
+        length: the number of samples in this replica's epoch (default: its shard).
 
     Source: Hsu, Qi and Brown, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
     Classification (2019), arXiv:1909.06335.
     """
 
-    def __init__(self, labels: Tensor, concentration: float, size: int, rank: int, seed: int) -> None:
+    def __init__(
+        self, labels: Tensor, concentration: float, size: int, rank: int, seed: int, length: int | None = None
+    ) -> None:
         generator = np.random.Generator(np.random.PCG64([seed, 0]))
         shard: list[np.ndarray] = []
         order = np.argsort(as_array(labels), axis=None, kind="stable")
@@ -60,20 +82,26 @@ class DirichletSampler(Sampler[int]):
             shard.append(members[bounds[rank] : bounds[rank + 1]].copy())
         self.indices = np.concatenate(shard)
         self.seed, self.rank, self.epoch = seed, rank, 0
+        self._length = length if length and len(self.indices) else len(self.indices)
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch, which determines the order."""
         self.epoch = epoch
 
     def __iter__(self) -> Iterator[int]:
-        generator = np.random.Generator(np.random.PCG64([self.seed, 1, self.rank, self.epoch]))
-        return map(int, generator.permutation(self.indices))
+        return map(int, epoch_order(self._shuffle, len(self.indices), len(self), self.epoch) if len(self) else ())
+
+    def _shuffle(self, number: int) -> np.ndarray:
+        return np.random.Generator(np.random.PCG64([self.seed, 1, self.rank, number])).permutation(self.indices)
 
     def __len__(self) -> int:
-        return len(self.indices)
+        return self._length
 
 
-shuffled_once = lru_cache(maxsize=1)(shuffled)
+@lru_cache(maxsize=1)
+def shuffled_once(count: int, seed: int, length: int, epoch: int) -> np.ndarray:
+    """Return an `epoch_order` whose passes are those of torch's DistributedSampler."""
+    return epoch_order(lambda number: shuffled(count, seed + number), count, length, epoch)
 
 
 def permuted(positions: np.ndarray, count: int, seed: int) -> np.ndarray:
@@ -104,15 +132,22 @@ class PaddedSampler(DistributedSampler):
 
     Attributes:
         is_lazy: whether to use another order, of which each replica computes only its own part.
+        count: the number of samples in a pass, if the dataset only gives the length of an epoch.
     """
 
     is_lazy = False
+    count = 0
 
     def __iter__(self) -> Iterator[int]:
-        count = len(self.dataset)  # type: ignore[arg-type]
-        positions = np.arange(self.rank, self.total_size, self.num_replicas) % count
-        seed = self.seed + self.epoch
-        return map(int, permuted(positions, count, seed) if self.is_lazy else shuffled_once(count, seed)[positions])
+        length = len(self.dataset)  # type: ignore[arg-type]
+        count = self.count or length
+        positions = np.arange(self.rank, self.total_size, self.num_replicas) % length
+        if not self.is_lazy:
+            return map(int, shuffled_once(count, self.seed, length, self.epoch)[positions])
+        passes, positions = np.divmod(self.epoch * length + positions, count)
+        for number in np.unique(passes).tolist():
+            positions[passes == number] = permuted(positions[passes == number], count, self.seed + number)
+        return map(int, positions)
 
 
 class ExactSampler(PaddedSampler):
@@ -158,6 +193,7 @@ class DynamicBatchSampler(Sampler[list[int]]):
         take: return the number of the next batch of an epoch that nobody has taken, from 0.
         seed: determines, with the epoch, the order.
         minimum: a last batch with fewer samples joins the one before it.
+        length: the number of samples in an epoch (default: all).
 
     Example:
         >>> numbers = iter(range(3))
@@ -166,8 +202,17 @@ class DynamicBatchSampler(Sampler[list[int]]):
         [0, 1, 2, 3, 4]
     """
 
-    def __init__(self, samples: int, batch_size: int, take: Callable[[int], int], seed: int, minimum: int = 1) -> None:
+    def __init__(
+        self,
+        samples: int,
+        batch_size: int,
+        take: Callable[[int], int],
+        seed: int,
+        minimum: int = 1,
+        length: int | None = None,
+    ) -> None:
         self._minimum = minimum
+        self._length = length or samples
         self._samples, self._batch_size, self._take, self._seed = samples, batch_size, take, seed
         self.epoch = 0
 
@@ -176,12 +221,15 @@ class DynamicBatchSampler(Sampler[list[int]]):
         self.epoch = epoch
 
     def __iter__(self) -> Iterator[list[int]]:
-        order = np.random.Generator(np.random.PCG64([self._seed, 2, self.epoch])).permutation(self._samples)
+        order = epoch_order(self._shuffle, self._samples, self._length, self.epoch)
         while (number := self._take(self.epoch)) < len(self):
             yield cut_batch(order, number, self._batch_size, self._minimum)
 
+    def _shuffle(self, number: int) -> np.ndarray:
+        return np.random.Generator(np.random.PCG64([self._seed, 2, number])).permutation(self._samples)
+
     def __len__(self) -> int:
-        return count_batches(self._samples, self._batch_size, self._minimum)
+        return count_batches(self._length, self._batch_size, self._minimum)
 
 
 class ResumableBatchSampler(BatchSampler):
@@ -210,7 +258,7 @@ class ResumableBatchSampler(BatchSampler):
 
 
 class Batches:
-    """The samples in the batches of one replica, epoch by epoch.
+    """The samples in the steps of one replica, epoch by epoch. With accumulation, a reader divides them further.
 
     Args:
         task: whose training set it is.
@@ -220,6 +268,7 @@ class Batches:
         seed: determines shards and order.
         is_exact: whether shards may differ by a sample in length, rather than repeat samples.
         take: of a `DynamicBatchSampler`, to take batches from an order that all replicas share.
+        length: the number of samples in an epoch of all replicas (default: the training set).
 
     Raises:
         ValueError: skewed shards of samples without labels.
@@ -234,22 +283,25 @@ class Batches:
         seed: int,
         is_exact: bool = False,
         take: Callable[[int], int] | None = None,
+        length: int | None = None,
     ) -> None:
-        assert config.batch_size is not None
         self.replicas, self.rank, self.seed = size, rank, seed
-        self.batch_size, samples = config.batch_size, task.train
+        self.batch_size = config.step_samples
+        count = len(task.train)
         self.sampler: DirichletSampler | DistributedSampler | DynamicBatchSampler
         if config.dirichlet is not None:
-            self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed)
+            own_length = length and math.ceil(length / size)
+            self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed, own_length)
         elif take is not None:
-            self.sampler = DynamicBatchSampler(len(samples), config.batch_size, take, seed, task.min_batch_size)
+            self.sampler = DynamicBatchSampler(count, self.batch_size, take, seed, task.min_batch_size, length)
         else:
             kind = ExactSampler if is_exact else PaddedSampler
-            self.sampler = kind(samples, num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
-            self.sampler.is_lazy = task.recipe.seed_batches and len(samples) > MAX_SHUFFLED
+            self.sampler = kind(range(length or count), num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
+            self.sampler.count = count
+            self.sampler.is_lazy = bool(task.recipe.seed_batches or length) and count > MAX_SHUFFLED
         self._batch_sampler: Any = self.sampler
         if not isinstance(self.sampler, DynamicBatchSampler):
-            self._batch_sampler = ResumableBatchSampler(self.sampler, config.batch_size, drop_last=False)
+            self._batch_sampler = ResumableBatchSampler(self.sampler, self.batch_size, drop_last=False)
             self._batch_sampler.minimum = task.min_batch_size
 
     def __len__(self) -> int:

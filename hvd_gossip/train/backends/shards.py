@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.tasks.datasets import augmented
+from hvd_gossip.train.backends.accumulation import MicroBatches
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.setup import Setup
@@ -56,6 +57,7 @@ class Shards:
         take: Callable[[int], int] | None = None,
     ) -> None:
         self._task, self._data, self._seed = setup.task, setup.config.data, setup.config.seed
+        self._epoch_samples = setup.epoch_samples
         self._loader = loader
         self._uploads = accelerator.Uploads(device)
         self._take = take
@@ -77,7 +79,9 @@ class Shards:
         self.lengths = [len(batches) for batches in self._trained]
 
     def _build(self, replica: int, take: Callable[[int], int] | None = None) -> Batches:
-        return Batches(self._task, self._data, self.size, replica, self._seed, self._is_exact, take)
+        return Batches(
+            self._task, self._data, self.size, replica, self._seed, self._is_exact, take, self._epoch_samples
+        )
 
     def seed(self, own: range) -> None:
         """Give each replica the random numbers by which its inputs are augmented."""
@@ -141,8 +145,14 @@ class Shards:
         """Return a batch of the loader as the model of a replica sees it in one step of an epoch."""
         if batch is None:
             return None
-        inputs = self._inputs(batch, self.generators[row], self.batches[row].rank, epoch, step)
-        return inputs, map_tensors(self._uploads.copy, batch[1])
+        position = (self.batches[row].rank, epoch, step)
+        if isinstance(batch, MicroBatches):
+            parts = [self._prepare(part, row, *position, number) for number, part in enumerate(batch.batches)]
+            return MicroBatches(parts, batch.weights)
+        return self._prepare(batch, row, *position)
+
+    def _prepare(self, batch: Batch, row: int, *position: int) -> Batch:
+        return self._inputs(batch, self.generators[row], *position), map_tensors(self._uploads.copy, batch[1])
 
     def _inputs(self, batch: Batch, generator: torch.Generator, *position: int) -> Any:
         inputs = batch[0]
@@ -214,7 +224,8 @@ class Shards:
             yield list(self._inputs_of(islice(loaded, self._count_first(batches)), generator, batches.rank, epoch))
 
     def _inputs_of(self, loaded: Iterable[Batch], generator: torch.Generator, rank: int, epoch: int) -> Iterator[Any]:
-        for step, batch in enumerate(loaded, start=1):
+        batches = chain.from_iterable(step.batches if isinstance(step, MicroBatches) else [step] for step in loaded)
+        for step, batch in enumerate(batches, start=1):
             yield self._inputs(batch, generator, rank, epoch, step)
 
     def _count_first(self, batches: Batches) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -33,10 +33,11 @@ from hvd_gossip.train.backends.task_model import check_simulated_model
 from hvd_gossip.train.backends.vmap_defaults import count_fitting_replicas
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.interruptions import StopCheck
-from hvd_gossip.train.norms import NormRecorder, as_dense
+from hvd_gossip.train.norms import NormRecorder, as_dense, total_norm
 from hvd_gossip.train.options import ClockConfig
+from hvd_gossip.train.own_recipe import replica_optimizer
 from hvd_gossip.train.process_group import SingleProcess
-from hvd_gossip.train.recipe import build_optimizer
+from hvd_gossip.train.recipe import peak_of
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.cores import usable_cores
@@ -68,13 +69,13 @@ class SimulatedBackend(Backend):
         self.sim = Simulator(
             self.model,
             n,
-            lambda parameters: build_optimizer(config.optimizer, config.lr, n, parameters),
-            self.computation.loss,
+            partial(replica_optimizer, config, self.task, self.model, peak_of(config.lr, n)),
+            self._step_loss(self.computation.loss, Tensor.backward),
             graph=setup.schedule,
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES.get(config.compression),
             group_size=None if config.group_size is None else int(config.group_size),
-            chunk=None if self.computation.is_plain and not obstacle else 1,
+            chunk=None if self.computation.is_plain and not (obstacle or self._accumulates) else 1,
             uneven=is_uneven or may_differ or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
             clip_norm=config.optimizer.clip_norm or None,
@@ -157,9 +158,10 @@ class SimulatedBackend(Backend):
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batches."""
-        self.sim.gradients.loss = self.computation.plain_loss
+        loss = self.sim.gradients.loss
+        self.sim.gradients.loss = self._step_loss(self.computation.plain_loss, Tensor.backward)
         result = probe(self.sim, self._loaded, rate)
-        self.sim.gradients.loss = self.computation.loss
+        self.sim.gradients.loss = loss
         return result
 
     def step(self) -> None:
@@ -177,6 +179,14 @@ class SimulatedBackend(Backend):
         """Return what virtual time shows since the last call, and which replicas have died or been replaced."""
         clock = {} if self._clock is None else clock_entries(self._clock.seconds, self._clock.pace)
         return {**clock, **super().details()}
+
+    def _parameters(self) -> Iterable[Tensor]:
+        return self.sim.stack.buffers
+
+    def _gradient_norm(self) -> Tensor | None:
+        if self.sim.unclipped_norms is not None:
+            return self.sim.unclipped_norms[0]
+        return total_norm([view[0] for view in self.sim.gradients.views])
 
     def newest_losses(self) -> list[float]:
         """Return the losses of the last step, of the replicas that had a batch."""

@@ -13,7 +13,6 @@ from hvd_gossip.train.backends.sampling import Batches, count_batches
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.torch_internals import mark_step_as_called
 
 __all__ = ["AsynchronousSimulation", "Passes"]
 
@@ -70,11 +69,19 @@ class AsynchronousSimulation(SimulatedBackend):
         if self._is_dynamic:
             # An order is drawn as a whole; the sampler asks once more than there are batches.
             numbers = cycle(range(self._count_shared_batches() + 1))
-            orders = [Batches(self.task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
+            orders = [
+                Batches(
+                    self.task,
+                    data,
+                    self.replicas,
+                    0,
+                    seed,
+                    take=lambda epoch: next(numbers),
+                    length=setup.epoch_samples,
+                )
+            ]
         self._passes = [Passes(order, self.loader.reader) for order in orders]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
-        # The scheduler would warn if others take the first steps, and not the replica whose optimizer it knows.
-        mark_step_as_called(self.optimizer)
         self._epoch_losses: list[StepLosses] = []
 
     def _count_steps(self) -> int:
@@ -82,7 +89,7 @@ class AsynchronousSimulation(SimulatedBackend):
         return -(-batches // self.replicas)
 
     def _count_shared_batches(self) -> int:
-        return count_batches(len(self.task.train), self._shards.batches[0].batch_size, self.task.min_batch_size)
+        return count_batches(self.epoch_samples, self._shards.batches[0].batch_size, self.task.min_batch_size)
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""
@@ -110,6 +117,9 @@ class AsynchronousSimulation(SimulatedBackend):
             self._epoch_losses[rank].append(loss)
         self.norms.observe(self.sim.step_count + 1, is_last=not self._steps_left)
         self.sim.step_count += 1
+
+    def _newest_loss(self) -> Tensor | None:
+        return next((losses.tensor()[-1] for losses in self._epoch_losses if losses), None)
 
     def newest_losses(self) -> list[float]:
         """Return the newest loss of each replica that has finished a step of the epoch."""

@@ -7,7 +7,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import count
 from pathlib import Path
 from typing import IO, Any
@@ -15,15 +15,18 @@ from typing import IO, Any
 import numpy as np
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from torch import Tensor
 
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.migrations.runs import current_record
-from hvd_gossip.tasks import Metric
+from hvd_gossip.tasks import Metric, Task
+from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records import run_folder
+from hvd_gossip.train.records.step_log import StepLog
 from hvd_gossip.train.records.tensorboard import Events
 from hvd_gossip.train.records.wall_time import describe_time
 from hvd_gossip.utils.files import write
@@ -94,15 +97,19 @@ class Log:
     """The records of a run, kept by process 0.
 
     Args:
-        folder: the run folder.
-        done: epochs already trained; records of later ones, left by an interruption, are dropped.
-        epochs: length of the run.
-        steps: length of an epoch.
         config: of the run.
-        metric: what the task is judged by.
+        task: has the metric, and perhaps a callback.
+        hyperparameters: those that are no options, by dotted names.
+        steps: length of an epoch.
+        done: epochs already trained; records of later ones, left by an interruption, are dropped.
+        step: steps already taken of the next epoch.
     """
 
-    def __init__(self, folder: Path, done: int, epochs: int, steps: int, config: TrainConfig, metric: Metric) -> None:
+    def __init__(
+        self, config: TrainConfig, task: Task, hyperparameters: dict[str, Any], steps: int, done: int, step: int
+    ) -> None:
+        assert config.run is not None and config.epochs is not None
+        folder = Path(config.run)
         self.path = folder / "metrics.jsonl"
         records = read(self.path)
         if len(records) < done:
@@ -117,9 +124,14 @@ class Log:
             text = f"epochs {done + 1} to {len(records)} have no checkpoint and will be repeated"
             print(f"{folder}: {text}; their records are kept in {copy.name}", file=sys.stderr, flush=True)
         write_records(self.path, records[:done])
-        values = configuration.flat(configuration.nested(config))
-        self.events, self.metric = Events(folder, done, values, metric), metric
-        self.epochs, self.steps = epochs, steps
+        values = configuration.flat(configuration.nested(config)) | hyperparameters
+        self._callback = task.log or (lambda record: None)
+        with explained(f"task {config.task}: log(record) failed"):
+            self._callback({"config": values})
+        self.metric = task.metric
+        self.events = Events(folder, done, done * steps + step, values, task.metric)
+        self.step_log = StepLog(config.log_every, self._emit_step)
+        self.epochs, self.steps = config.epochs, steps
         self._done, self._start = done, time.monotonic()
         kind = ("bar" if is_terminal() else "lines") if config.progress == "auto" else config.progress
         self.lines = kind in ("bar", "lines")
@@ -129,13 +141,19 @@ class Log:
         self.task = self.bar.add_task("", total=steps)
         self.bar.start()
 
-    def begin(self, epoch: int, step: int = 0) -> None:
-        """Start an epoch, counted from 1, of which so many steps are done."""
+    def begin(self, epoch: int, step: int, position: int) -> None:
+        """Start an epoch, counted from 1, after `step` steps of it and `position` steps of the run."""
         self.bar.reset(self.task, total=self.steps, completed=step, description=f"{epoch}/{self.epochs}")
+        self.step_log.begin(position)
 
-    def step(self) -> None:
-        """Count a step."""
+    def step(self, position: int, lr: float, samples: float, measure: Callable[[], Tensor]) -> None:
+        """Count a step, and record it if that is due; see `StepLog.step`."""
         self.bar.advance(self.task)
+        self.step_log.step(position, lr, samples, measure)
+
+    def _emit_step(self, record: dict[str, Any]) -> None:
+        self.events.step(record)
+        self._callback(record)
 
     def write(self, record: dict[str, Any]) -> None:
         """Write the record of an epoch to metrics.jsonl."""
@@ -148,7 +166,9 @@ class Log:
     def epoch(self, record: dict[str, Any], topology: Topology | None = None) -> None:
         """Write the record of an epoch, and show it; `topology` is a graph of it that may be drawn."""
         self.write(record)
+        self.step_log.flush()
         self.events.epoch(record, topology)
+        self._callback({name: value for name, value in record.items() if isinstance(value, int | float)})
         if self.lines:
             text = line(record, self.epochs, self.metric) + self._time_left(record["epoch"])
             self.bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
@@ -202,16 +222,20 @@ class Recorder:
         group: the processes of the run.
         config: of the run.
         steps: length of an epoch.
-        metric: what the task is judged by.
+        task: has the metric, and perhaps a callback.
+        hyperparameters: those that are no options, by dotted names.
 
     Attributes:
         log: None on processes that keep no records.
     """
 
-    def __init__(self, group: ProcessGroup, config: TrainConfig, steps: int, metric: Metric) -> None:
-        assert config.run is not None and config.epochs is not None
-        self._group, self._config, self._metric = group, config, metric
-        self.folder, self._epochs, self._steps = Path(config.run), config.epochs, steps
+    def __init__(
+        self, group: ProcessGroup, config: TrainConfig, steps: int, task: Task, hyperparameters: dict[str, Any]
+    ) -> None:
+        assert config.run is not None
+        self._group, self._config, self._task = group, config, task
+        self._hyperparameters = hyperparameters
+        self.folder, self._steps = Path(config.run), steps
         self.log: Log | None = None
         self._lock: IO[str] | None = None
         self._last_record: dict[str, Any] = {}
@@ -220,6 +244,9 @@ class Recorder:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        if self.log:
+            # After an error, the GPU may never deliver the last records.
+            self.log.close()
         # Another run in this process, or the next part of this one, may use the folder.
         if self._lock:
             self._lock.close()
@@ -233,10 +260,10 @@ class Recorder:
         """Let this process hold the run folder until the end of the `with` block."""
         self._lock = run_folder.claim(self.folder, configuration.nested(self._config))
 
-    def open(self, done: int) -> None:
-        """Open the records behind so many epochs."""
+    def open(self, done: int, step: int = 0) -> None:
+        """Open the records after this many epochs, and steps of the next one."""
         if self._group.rank == 0:
-            self.log = Log(self.folder, done, self._epochs, self._steps, self._config, self._metric)
+            self.log = Log(self._config, self._task, self._hyperparameters, self._steps, done, step)
 
     def take_over(self, done: int) -> None:
         """Keep the records from now on, if process 0, which has done so, has died."""
@@ -260,4 +287,6 @@ class Recorder:
     def close(self) -> None:
         """Close the records."""
         if self.log:
+            self.log.step_log.flush()
             self.log.close()
+            self.log = None

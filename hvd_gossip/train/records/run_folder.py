@@ -245,6 +245,7 @@ def save_about(
     extension_files: dict[str, str] | None = None,
     allreduce_backend: str | None = None,
     peak_lr: float | None = None,
+    epoch_samples: int | None = None,
 ) -> None:
     """Write about.json, unless a run that is resumed has done so."""
     # A run that failed before it saved anything starts again, perhaps with a corrected task file or extension.
@@ -274,6 +275,7 @@ def save_about(
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
         "peak_lr": peak_lr,
+        "epoch_samples": epoch_samples,
         "simulated": is_simulated,
         "default_algorithm": AdaptiveGroups.name,
         "versions": {name: version for name, version in versions.items() if version is not None},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -55,12 +56,16 @@ class Events:
     Args:
         folder: the run folder.
         done: epochs already trained.
+        steps: steps already taken.
         values: dotted names and values of the configuration.
         metric: what the task is judged by.
     """
 
-    def __init__(self, folder: Path, done: int, values: dict[str, Any], metric: Metric) -> None:
+    def __init__(self, folder: Path, done: int, steps: int, values: dict[str, Any], metric: Metric) -> None:
         self._writer = SummaryWriter(str(folder / "tensorboard"), purge_step=done + 1 if done else None)
+        # TensorBoard drops repeated points by their number, whatever their curve. Steps thus need their own folder.
+        self._new_step_writer = partial(SummaryWriter, str(folder / "tensorboard" / "steps"), purge_step=steps + 1)
+        self._step_writer: SummaryWriter | None = None
         ends = {"": "averaged model", "_mean": "mean of replicas", "_worst": "worst replica"}
         self._names = {f"{metric.name}{end}": f"{metric.name}/{what}" for end, what in ends.items()} | SCALARS
         self._edges: Any = None
@@ -75,6 +80,12 @@ class Events:
         writer = event_file_writer(self._writer)
         for summary in hparams(options, {metric: 0.0}):
             writer.add_summary(summary)
+
+    def step(self, record: dict[str, Any]) -> None:
+        """Write the record of a step."""
+        self._step_writer = self._step_writer or self._new_step_writer(flush_secs=10)
+        for name in record.keys() - {"step"}:
+            self._step_writer.add_scalar(name, record[name], record["step"])
 
     def epoch(self, record: dict[str, Any], topology: Topology | None) -> None:
         """Write the record of an epoch, and the graph in it."""
@@ -116,5 +127,7 @@ class Events:
         self._writer.add_figure("graph", figure, epoch, close=False)
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the files."""
         self._writer.close()
+        if self._step_writer:
+            self._step_writer.close()

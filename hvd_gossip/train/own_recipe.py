@@ -1,0 +1,242 @@
+"""The optimizer and the learning rate scheduler that a task builds with its own functions."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+from torch.func import functional_call
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from hvd_gossip.algorithms.compatibility import requires_closure
+from hvd_gossip.tasks import Recipe, Task
+from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks.user_module import explained
+from hvd_gossip.train.optimizers import create_optimizer
+from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
+from hvd_gossip.utils.torch_internals import mark_step_as_called
+
+__all__ = ["OwnScheduler", "check_options", "hyperparameters", "local_optimizer", "prepare", "replica_optimizer"]
+
+
+def check_options(config: TrainConfig, task: Task) -> None:
+    """Check that no option, and no field of the recipe, sets what a function of the task decides.
+
+    Args:
+        config: The options of the run, with the recipe filled in.
+        task: The task with its own recipe.
+    """
+    for name, is_used in (("optimizer", config.optimizer.name == OWN), ("scheduler", config.lr.decay == OWN)):
+        if is_used and getattr(task, name) is None:
+            raise ValueError(f"The options ask for the {name} of task {config.task}, but it has none.")
+    plain = Recipe()
+    unused = {}
+    if config.optimizer.name == OWN:
+        unused["--optimizer.weight_decay"] = ("optimizer", config.optimizer.weight_decay)
+        unused["Recipe.weight_decay"] = ("optimizer", task.recipe.weight_decay not in (0, plain.weight_decay))
+        unused["Recipe.optimizer"] = ("optimizer", task.recipe.optimizer != plain.optimizer)
+    if config.lr.decay == OWN:
+        steps = LRScheduleConfig(milestones=config.lr.milestones, factor=config.lr.factor)
+        unused["--lr.warmup_epochs"] = ("scheduler", config.lr.warmup_epochs)
+        unused["--lr.milestones or --lr.factor"] = ("scheduler", steps != LRScheduleConfig())
+        unused["Recipe.warmup_epochs"] = ("scheduler", task.recipe.warmup_epochs not in (0, plain.warmup_epochs))
+    for setting, (name, is_set) in unused.items():
+        if is_set:
+            raise ValueError(
+                f"{setting} has no effect, because task {config.task} builds its own {name}. Set this in Task.{name}."
+            )
+
+
+def local_optimizer(config: TrainConfig, task: Task, model: nn.Module, lr: float) -> Optimizer:
+    """Return the optimizer of a model: the task's own, or the one that the options name."""
+    if config.optimizer.name != OWN:
+        return create_optimizer(config.optimizer, model.parameters(), lr)
+    assert task.optimizer is not None
+    with explained(f"task {config.task}: optimizer(model, lr) failed"):
+        optimizer = task.optimizer(model, lr)
+        if not isinstance(optimizer, Optimizer):
+            raise SampleError(f"expected a torch.optim.Optimizer, but got {type(optimizer).__name__}.")
+        if requires_closure(type(optimizer)):
+            raise SampleError(f"{type(optimizer).__name__} needs a closure, which only your own script can give it.")
+        if not set(model.parameters()).issuperset(parameters_of(optimizer)):
+            raise SampleError("it must optimize only parameters of the model that it is given.")
+    use_plain_numbers(optimizer)
+    return optimizer
+
+
+class Caller(nn.Module):
+    """Lets `functional_call` run any function of a model."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, function: Callable[[nn.Module], Optimizer]) -> Optimizer:
+        return function(self.model)
+
+
+def replica_optimizer(
+    config: TrainConfig, task: Task, model: nn.Module, lr: float, parameters: list[nn.Parameter]
+) -> Optimizer:
+    """Return the `local_optimizer` of a simulated replica, given its trained parameters in the model's order."""
+    if config.optimizer.name != OWN:
+        return create_optimizer(config.optimizer, parameters, lr)
+    caller = Caller(model)
+    names = [name for name, parameter in caller.named_parameters() if parameter.requires_grad]
+    build = partial(local_optimizer, config, task, lr=lr)
+    return functional_call(caller, dict(zip(names, parameters, strict=True)), build)
+
+
+def scheduler_of(config: TrainConfig, task: Task, optimizer: Optimizer, steps: int) -> LRScheduler:
+    """Return the scheduler that a task builds for an optimizer."""
+    assert task.scheduler is not None
+    with explained(f"task {config.task}: scheduler(optimizer, steps) failed"):
+        scheduler = task.scheduler(optimizer, steps)
+        if not isinstance(scheduler, LRScheduler) or scheduler.optimizer is not optimizer:
+            raise SampleError(f"expected an LRScheduler of the given optimizer, but got {type(scheduler).__name__}.")
+    use_plain_numbers(optimizer)
+    return scheduler
+
+
+def parameters_of(optimizer: Optimizer) -> set[Tensor]:
+    """Return the parameters in all groups."""
+    return {parameter for group in optimizer.param_groups for parameter in group["params"]}
+
+
+def use_plain_numbers(optimizer: Optimizer) -> None:
+    """Replace NumPy's numbers among the options, which `torch.load` would refuse, and learning rates in tensors."""
+    for options in (optimizer.defaults, *optimizer.param_groups):
+        for name, value in options.items():
+            if isinstance(value, np.generic) or (name == "lr" and isinstance(value, Tensor)):
+                options[name] = value.item()
+
+
+def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int) -> None:
+    """Try the task's functions, and freeze the parameters that its optimizer leaves out.
+
+    Raises:
+        ValueError: A function fails, or ignores the learning rate, so that a search for one would compare equal runs.
+    """
+    assert config.lr.base
+    first = local_optimizer(config, task, model, config.lr.base)
+    second = local_optimizer(config, task, model, 2 * config.lr.base)
+    if rates_of(first) == rates_of(second):
+        raise ValueError(f"task {config.task}: optimizer(model, lr) ignores lr. Use it, and set it in Recipe.lr.")
+    if config.lr.decay == OWN:
+        scheduler_of(config, task, first, steps)
+        scheduler_of(config, task, second, steps)
+    if rates_of(first) == rates_of(second):
+        raise ValueError(
+            f"task {config.task}: scheduler(optimizer, steps) ignores the optimizer's learning rate. Take the peak "
+            "from its param_groups, and set it in Recipe.lr."
+        )
+    for parameter in set(model.parameters()) - parameters_of(first):
+        parameter.requires_grad_(False)
+
+
+def rates_of(optimizer: Optimizer) -> list[Any]:
+    """Return the learning rates of all groups, with the peaks that PyTorch's schedulers keep there."""
+    return [group.get(name) for group in optimizer.param_groups for name in ("lr", "initial_lr", "max_lr")]
+
+
+def hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the class of an optimizer and the options of its groups, by dotted names."""
+    values: dict[str, Any] = {"optimizer.class": type(optimizer).__name__}
+    for index, group in enumerate(optimizer.param_groups):
+        names = [name for name in optimizer.defaults if name != "lr" and group.get(name) is not None]
+        values |= {f"optimizer.group{index}.{name}": group[name] for name in names}
+    return values
+
+
+class OwnScheduler:
+    """Runs the scheduler of a task after each step, or `ReduceLROnPlateau` after each evaluation.
+
+    Checkpoints hold nothing of it, since its state may be any Python object. A new one catches up with a resumed run by
+    repeating its steps.
+
+    Args:
+        config: The options of the run.
+        task: The task with the function.
+        optimizer: A new optimizer.
+        steps: The length of the run.
+        factor: Returns the part of the optimizer's learning rate that the graph and the replicas allow in a step.
+    """
+
+    def __init__(
+        self, config: TrainConfig, task: Task, optimizer: Optimizer, steps: int, factor: Callable[[int], float]
+    ) -> None:
+        self._optimizer = optimizer
+        self._steps = steps
+        self._factor = factor
+        self._first_factor = factor(0)
+        self._is_limit = config.lr.scaling == "effective"
+        self._higher_is_better = task.metric.higher_is_better
+        self._peaks = [self._first_factor * rate for rate in self._read()]
+        self._write(self._peaks)
+        self._scheduler: Any = scheduler_of(config, task, optimizer, steps)
+        self.follows_scores = isinstance(self._scheduler, ReduceLROnPlateau)
+        if self.follows_scores and self._scheduler.mode == "max" and not self._higher_is_better:
+            raise ValueError(f'task {config.task}: its scheduler has mode="max", but a lower metric is better.')
+        # PyTorch would warn if a scheduler steps before its optimizer, as it does when it catches up.
+        mark_step_as_called(optimizer)
+        self._rates = self._read()
+        self._history = array("d", self._rates[:1])
+
+    def _read(self) -> list[float]:
+        return [group["lr"] for group in self._optimizer.param_groups]
+
+    def _write(self, rates: Iterable[float]) -> None:
+        for group, rate in zip(self._optimizer.param_groups, rates, strict=True):
+            group["lr"] = rate
+
+    def _step(self, *score: float) -> None:
+        # Many schedulers derive a learning rate from the last one, which must be theirs, without our factor.
+        self._write(self._rates)
+        self._scheduler.step(*score)
+        use_plain_numbers(self._optimizer)
+        self._rates = self._read()
+
+    def advance(self, position: int) -> None:
+        """Set the learning rates of the step that follows this many steps."""
+        while len(self._history) <= min(position, self._steps):
+            if not self.follows_scores:
+                self._step()
+            self._history.append(self._rates[0])
+        factor = self._factor(position) / self._first_factor
+        if self._is_limit and factor < 1:
+            self._write(min(rate, factor * peak) for rate, peak in zip(self._rates, self._peaks, strict=True))
+        else:
+            self._write(factor * rate for rate in self._rates)
+
+    def score_of(self, record: Mapping[str, Any]) -> float | None:
+        """Return the metric in an epoch's record if the scheduler's mode fits it, and otherwise the test loss."""
+        if not self.follows_scores or "metric" not in record:
+            return None
+        fits = (self._scheduler.mode == "max") == self._higher_is_better
+        score = record.get(record["metric"] if fits else "loss")
+        # metrics.jsonl has None for NaN.
+        return math.nan if score is None else score
+
+    def follow(self, scores: Iterable[float | None]) -> None:
+        """Step with each result of `score_of`."""
+        for score in scores:
+            if score is not None:
+                self._step(score)
+                self.advance(len(self._history) - 1)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return nothing to save."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Do nothing: the optimizer has the learning rates of the next step, after which `advance` catches up."""
+
+    def rate_of(self, step: int) -> float:
+        """Return the scheduler's learning rate of the first group in a step that has been taken."""
+        return self._history[min(step, len(self._history) - 1)]

@@ -1,0 +1,90 @@
+"""A task's own recipe on ranks: plain PyTorch's model with allreduce, and the simulator's with every other method."""
+
+import sys
+
+import pytest
+import torch
+from own_recipes import RECORDS, check_run, config_of, train_plainly, weights
+from plain_training import stopped_in_second_epoch
+from pretended_cuda import pretended_cuda
+
+from hvd_gossip.comm.transport import staging
+from hvd_gossip.train import run
+from hvd_gossip.train.options import OptimizerConfig
+from hvd_gossip.train.records import log
+
+PLAIN = "adamw,linear,all"
+
+
+@pytest.fixture(autouse=True)
+def _new_records(monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    RECORDS.clear()
+
+
+def train_in_parts(here, config):
+    with stopped_in_second_epoch():
+        run.build_trainer(config, here).run()
+    run.build_trainer(config, here).run()
+
+
+@pytest.mark.parametrize(
+    ("kinds", "options"),
+    [
+        ("adamw,cycle,ignored", {}),
+        ("sgd,sequential,ignored", {"overlap": True}),
+        ("adamw,plateau,all", {"algorithm": "mean", "allreduce_backend": "horovod"}),
+        ("lion,numpy,all", {"data": {"workers": 1}}),
+    ],
+)
+def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(here, folder, kinds, options):
+    train_in_parts(here, config_of(kinds, here.size, folder, log_every=1, **options))
+    if here.rank == 0:
+        check_run(kinds, here.size, folder)
+    assert not RECORDS
+
+
+def test_balanced_batches_accumulate_in_short_epochs(here, folder):
+    train_in_parts(here, config_of(PLAIN, here.size, folder, {"sharding": "balanced"}))
+    torch.testing.assert_close(weights(folder), dict(train_plainly(PLAIN, here.size)[0]), rtol=0, atol=2e-5)
+
+
+@pytest.mark.parametrize("clip_norm", [0.0, 0.6])
+@pytest.mark.parametrize("kinds", ["adamw,sequential,ignored", "sgd,cycle,ignored"])
+@pytest.mark.parametrize("method", [{"algorithm": "gossip"}, {"algorithm": "auto", "graph": "ring"}], ids=str)
+def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
+    options = {**method, "log_every": 1, "optimizer": OptimizerConfig(clip_norm=clip_norm), "probe_every": 5}
+    train_in_parts(here, config_of(kinds, here.size, folder / "ranks", **options))
+    if here.rank:
+        return
+    on_ranks = [record["step/gradient_norm"] for record in RECORDS if "step/lr" in record]
+    RECORDS.clear()
+    run.simulate(config_of(kinds, here.size, folder / "simulated", **options))
+    torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "simulated"), rtol=0, atol=2e-5)
+    simulated = [record["step/gradient_norm"] for record in RECORDS if "step/lr" in record]
+    assert on_ranks == pytest.approx(simulated, rel=1e-3)
+
+
+@pytest.mark.parametrize("sharding", ["static", "dynamic"])
+def test_asynchronous_ranks_follow_the_schedule(here, folder, sharding):
+    config = config_of(PLAIN, here.size, folder, {"sharding": sharding}, algorithm="adpsgd", log_every=2)
+    run.build_trainer(config, here).run()
+    records = log.read(folder / "metrics.jsonl")
+    assert [record["step"] for record in records] == [4, 8, 12]
+    assert records[-1]["lr"] <= 0.02 / 2
+    assert records[-1]["loss"] < records[0]["loss"]
+
+
+def test_the_records_of_steps_do_not_make_the_host_wait_for_a_gpu(here, folder, monkeypatch):
+    monkeypatch.setattr(staging, "cuda_aware", lambda: False)
+    # The trainer looks at the loss about once a second.
+    monkeypatch.setattr("hvd_gossip.train.divergence.DivergenceCheck.is_seen", lambda self: False)
+    waits = []
+    with pretended_cuda(monkeypatch) as cuda:
+        for log_every in (0, 0, 1):
+            cuda.waits.clear()
+            options = {"algorithm": "auto", "graph": "ring", "device": "cuda", "log_every": log_every}
+            run.build_trainer(config_of(PLAIN, here.size, folder / str(len(waits)), **options), here).run()
+            waits.append(len(cuda.waits))
+    assert waits[2] == waits[1]
+    assert sum("step/loss" in record for record in RECORDS) == (0 if here.rank else 12)

@@ -145,7 +145,9 @@ def stages(size: int, nodes: Nodes = (), is_equal_on_node: bool = False) -> list
 def mean_of_packed_rows(packed: Packed) -> list[Tensor]:
     """Return the means of the packed vectors of all replicas, which are `[n, bytes]` each."""
     means = []
-    for index, rows in enumerate(packed.vectors):
+    for index, vectors in enumerate(packed.vectors):
+        # The last replica that survives has a plain vector, as a rank does.
+        rows = torch.atleast_2d(vectors)
         inputs = list(rows)
         for depth, (groups, weights) in enumerate(stages(len(rows), packed.nodes, packed.is_equal_on_node)):
             sums = []

@@ -135,7 +135,9 @@ def shard_lengths(config: TrainConfig, n: int) -> list[int]:
     """Return the batches of each shard; of the first one only where no skew makes them differ."""
     config, task = resolved(config, n)
     data = config.data
-    return [len(Batches(task, data, n, replica, config.seed)) for replica in range(n if data.dirichlet else 1)]
+    length = setup.count_epoch_samples(config, n)
+    replicas = range(n if data.dirichlet else 1)
+    return [len(Batches(task, data, n, replica, config.seed, length=length)) for replica in replicas]
 
 
 @lru_cache(maxsize=16)

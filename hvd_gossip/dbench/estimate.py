@@ -16,6 +16,7 @@ from hvd_gossip.dbench.seed_noise import SeedNoise, planned
 from hvd_gossip.dbench.trials import Trials
 from hvd_gossip.train.backends import device, evaluation
 from hvd_gossip.train.backends.vmap_defaults import with_vmap_defaults
+from hvd_gossip.train.setup import count_epoch_samples
 from hvd_gossip.utils import allocator
 from hvd_gossip.utils.terminal import duration
 
@@ -52,7 +53,8 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             evaluations = math.ceil(config.epochs / config.evaluate_every)
             each = 0 if config.evaluate == "averaged" else evaluation.count_replica_samples(config, task)
             tested = evaluations * (len(task.test) + spec.n * each)
-            work = config.epochs * len(task.train) * trial.training + tested * trial.evaluation
+            trained = count_epoch_samples(config, spec.n) or len(task.train)
+            work = config.epochs * trained * trial.training + tested * trial.evaluation
             seconds.append(work / (1 if is_simulated else spec.n) + config.epochs * EPOCH_SECONDS + RUN_SECONDS)
             disk += min(config.keep_checkpoints, config.epochs) * spec.n * trial.checkpoint
             disk += config.epochs * RECORD_BYTES + (config.merge is not False) * trial.model

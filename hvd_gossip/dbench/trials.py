@@ -84,7 +84,7 @@ def simplified(config: TrainConfig) -> TrainConfig:
     return dataclasses.replace(
         config,
         n=min(config.n or 1, MAX_REPLICAS),
-        data=dataclasses.replace(config.data, dirichlet=None, workers=0),
+        data=dataclasses.replace(config.data, dirichlet=None, workers=0, accumulation=1),
         graph=AUTO if setup.method_of(config).chooses_groups else "ring",
         clock=ClockConfig(),
         compression=config.compression if config.compression == "int4" else "none",

@@ -14,6 +14,7 @@ from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.train.records import log
 
 PLAIN = "adamw,linear,all"
+RING = {"algorithm": "auto", "graph": "ring"}
 
 
 @pytest.fixture(autouse=True)
@@ -32,12 +33,14 @@ def train_in_parts(here, config):
     ("kinds", "options"),
     [
         ("adamw,cycle,ignored", {}),
-        ("sgd,sequential,ignored", {"overlap": True}),
+        ("sgd,sequential,ignored", {"allreduce_backend": "horovod"}),
         ("adamw,plateau,all", {"algorithm": "mean", "allreduce_backend": "horovod"}),
         ("lion,numpy,all", {"data": {"workers": 1}}),
     ],
 )
 def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(here, folder, kinds, options):
+    if options == {"allreduce_backend": "horovod"}:
+        pytest.importorskip("horovod.torch", reason="Horovod is not installed")
     train_in_parts(here, config_of(kinds, here.size, folder, log_every=1, **options))
     if here.rank == 0:
         check_run(kinds, here.size, folder)
@@ -51,7 +54,7 @@ def test_balanced_batches_accumulate_in_short_epochs(here, folder):
 
 @pytest.mark.parametrize("clip_norm", [0.0, 0.6])
 @pytest.mark.parametrize("kinds", ["adamw,sequential,ignored", "sgd,cycle,ignored"])
-@pytest.mark.parametrize("method", [{"algorithm": "gossip"}, {"algorithm": "auto", "graph": "ring"}], ids=str)
+@pytest.mark.parametrize("method", [{"algorithm": "gossip"}, RING, RING | {"overlap": True}], ids=str)
 def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
     options = {**method, "log_every": 1, "optimizer": OptimizerConfig(clip_norm=clip_norm), "probe_every": 5}
     train_in_parts(here, config_of(kinds, here.size, folder / "ranks", **options))
@@ -83,7 +86,7 @@ def test_the_records_of_steps_do_not_make_the_host_wait_for_a_gpu(here, folder, 
     with pretended_cuda(monkeypatch) as cuda:
         for log_every in (0, 0, 1):
             cuda.waits.clear()
-            options = {"algorithm": "auto", "graph": "ring", "device": "cuda", "log_every": log_every}
+            options = {**RING, "device": "cuda", "log_every": log_every}
             run.build_trainer(config_of(PLAIN, here.size, folder / str(len(waits)), **options), here).run()
             waits.append(len(cuda.waits))
     assert waits[2] == waits[1]

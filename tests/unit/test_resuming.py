@@ -34,7 +34,7 @@ CASES = {
     "deaths": {
         "group_size": 2, "failures": "1@1", "on_failure": "continue", "data.on_failure": "drop",
         "lr.on_failure": "rescale", "optimizer.name": "adamw", "optimizer.weight_decay": 0.1, "lr.base": 0.01,
-        "lr.warmup_from": "base",
+        "lr.warmup_from": "base", "data.accumulation": 2, "steps_per_epoch": 3, "log_every": 2,
     },
     "asynchronous": {"algorithm": "adpsgd", "graph": "ring", "data.sharding": "dynamic", "lr.progress": "global"},
     "workers": {"data.workers": 1, "n": 1},

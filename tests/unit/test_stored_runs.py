@@ -55,7 +55,8 @@ def test_options_that_a_file_lacks_have_the_values_of_that_time():
     then |= {"recipe_version": 1, "precision": "fp32", "channels_last": False, "compile": False, "checkpoint_gap": 0}
     then["optimizer"]["clip_norm"] = 0
     then["extension"] = None
-    then["data"] |= {"labels": None, "tier": None, "test": None}
+    then |= {"log_every": 50, "steps_per_epoch": 0}
+    then["data"] |= {"accumulation": 1, "labels": None, "tier": None, "test": None}
     assert run_folder.read_config(RELEASED / "stored_502d5da/dpsgd/config.yaml") == then
     given = {"compression": "bf16", "run": "dpsgd", "device": "cpu", "progress": "none"}
     assert run_folder.read_config(RELEASED / "stored_0c97a42/dpsgd/config.yaml") == then | given

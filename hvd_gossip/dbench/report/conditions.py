@@ -14,7 +14,7 @@ __all__ = ["batch_size", "describe", "describe_tuning", "held_equal", "steps"]
 
 METHOD_OPTIONS = ("graph", "algorithm", "allreduce_backend", "compression", "group_size", "fit_to_link")
 """Options that make up the methods that are compared."""
-COVERED_OPTIONS = ("epochs", "data.batch_size", "lr.base", "channels_last")
+COVERED_OPTIONS = ("epochs", "data.batch_size", "data.accumulation", "lr.base", "channels_last")
 """Options that the sentences cover in other words, or that change only the rounding."""
 
 
@@ -29,9 +29,10 @@ def steps(run: Run) -> int:
 
 
 def batch_size(run: Run) -> int | None:
-    """Return the batch size of one replica."""
-    size: int | None = run.config.get("data", {}).get("batch_size")
-    return size
+    """Return the batch size of one replica, with the batches that it accumulates."""
+    data = run.config.get("data", {})
+    size: int | None = data.get("batch_size")
+    return size and size * (data.get("accumulation") or 1)
 
 
 def held_equal(groups: Sequence[Group]) -> str:

@@ -19,6 +19,7 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train import config as configuration, norms, recipe
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout, check_same_layout
 from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
 from hvd_gossip.train.extension import loaded_files
@@ -78,6 +79,7 @@ class TrainState:
         """Return the state as values that `torch.load` reads with `weights_only`."""
         return {
             "replicas": self.replicas.state_dict(),
+            "optimizer_layout": list(self.replicas.optimizer_layout),
             "lr_scheduler": self.lr_scheduler.state_dict(),
             "schedule": self.schedule.state_dict() if needs_feedback(self.schedule) else None,
             "current": asdict(self.current),
@@ -506,6 +508,8 @@ class Trainer:
         """Check that a checkpoint is of the model that the task builds now."""
         try:
             self.backend.check_state(saved.state["replicas"])
+            if "optimizer_layout" in saved.state:
+                check_same_layout(OptimizerLayout(*saved.state["optimizer_layout"]), self.backend.optimizer_layout)
         except ValueError as error:
             raise ValueError(
                 f"{self.folder} was trained with a different model than {self.config.task} builds now: {error}. "

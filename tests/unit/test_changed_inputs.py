@@ -79,10 +79,10 @@ def notes(*folders):
 @pytest.mark.parametrize(
     ("name", "options", "text"),
     [
-        ("train", "", "the training set has changed"),
-        ("test", "", "the test or validation set has changed"),
-        ("train", "--keep_checkpoints 0", "the training set has changed"),
-        ("train", "--data.validation 0.5", "set has changed"),
+        ("train", "", "the training data has changed"),
+        ("test", "", "the test or validation data has changed"),
+        ("train", "--keep_checkpoints 0", "the training data has changed"),
+        ("train", "--data.validation 0.5", "data has changed"),
     ],
 )
 def test_a_finished_run_is_refused_with_other_data(capsys, name, options, text):
@@ -100,7 +100,7 @@ def test_a_built_in_task_without_a_digest_is_checked(capsys, monkeypatch):
     inputs, labels = task.test.__getitems__(list(range(len(task.test))))
     vars(task)["test"] = LabeledSamples(inputs, labels.flip(0))
     monkeypatch.setitem(tasks.TASKS, "digits", lambda folder: task)
-    assert "the test or validation set has changed" in refusal(capsys, main, words)
+    assert "the test or validation data has changed" in refusal(capsys, main, words)
 
 
 def test_moved_data_and_other_replicas_are_no_change(capsys):
@@ -118,18 +118,18 @@ def test_an_unfinished_run_goes_on_and_its_records_say_so(options, folder):
     simulate("--elastic true")
     shutil.rmtree("run/checkpoints/epoch_00002")
     correct_a_label()
-    with pytest.warns(UserWarning, match="the training set has changed since (the )?run was trained"):
+    with pytest.warns(UserWarning, match="the training data has changed since (the )?run was trained"):
         simulate(f"--elastic true {options}")
     simulate(f"--elastic true {options}")
     simulate(f"--init_from {folder} --keep_epochs true --epochs 3 --run longer")
     for name in (folder, "longer"):
-        assert notes(name) == [f"{name}: the training set has changed during the run, after 1 of its epochs"]
+        assert notes(name) == [f"{name}: the training data has changed during the run, after 1 of its epochs"]
 
 
 def test_a_finished_elastic_run_gets_no_further_part_with_other_data(capsys):
     simulate("--elastic true")
     correct_a_label()
-    assert "run is finished, but the training set has changed" in refusal(capsys, simulate, "--elastic true -n 3")
+    assert "run is finished, but the training data has changed" in refusal(capsys, simulate, "--elastic true -n 3")
 
 
 def test_a_new_run_may_start_from_a_model_of_other_data():
@@ -145,7 +145,7 @@ def test_export_gives_no_score_for_other_data(capsys):
     capsys.readouterr()
     main(["export", "run", "--out", "model.pt"])
     printed = capsys.readouterr().out
-    assert "the test or validation set has changed" in printed and "accuracy" not in printed
+    assert "the test or validation data has changed" in printed and "accuracy" not in printed
     assert Path("model.pt").read_bytes() == Path("run/merged.pt").read_bytes()
     assert not Path("model.json").exists()
 
@@ -164,7 +164,7 @@ def test_a_report_keeps_runs_on_other_data_apart():
 
 
 @pytest.mark.parametrize("words", [[], ["--dry_run"]])
-@pytest.mark.parametrize("changed", ["own.py", "the training set"])
+@pytest.mark.parametrize("changed", ["own.py", "the training data"])
 def test_a_finished_experiment_is_refused(capsys, words, changed):
     options = {"task": "own.py", "epochs": 2, "data": {"folder": "data"}}
     values = {"folder": "all", "implementations": {"a": {"graph": "ring"}}, "scales": [2], "seeds": [1]}

@@ -25,6 +25,7 @@ from hvd_gossip.train.backends.computation import Computation, choose_precision,
 from hvd_gossip.train.backends.device import capability
 from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
+from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
@@ -73,6 +74,7 @@ class Backend(ABC):
         epoch_samples: the number of samples in an epoch of all replicas.
         steps_per_epoch: until the last replica has used its shard.
         optimizer: where the learning rate is set.
+        optimizer_layout: its class, and the names of its parameters.
         stepper: counts steps and traffic.
         norms: records the norms of parameters and gradients.
         is_simulated: whether one process holds all replicas.
@@ -82,6 +84,7 @@ class Backend(ABC):
     """
 
     optimizer: torch.optim.Optimizer
+    optimizer_layout: OptimizerLayout
     stepper: Stepper
     norms: NormRecorder
     is_simulated: bool

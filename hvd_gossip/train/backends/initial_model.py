@@ -1,7 +1,7 @@
 """What a run starts with: the mean of the replicas of another run, whatever their number, graph, algorithm or task.
 
 Tensors that this run's model has with the same name and shape are taken over, with the state of their optimizer where
-both runs use the same one. All others start anew.
+both runs use the same kind. So are buffers that had this shape before they grew in training. All others start anew.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import copy
 import dataclasses
 import warnings
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,16 +18,23 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
+from hvd_gossip.algorithms.optimizer_state import is_averaged
 from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.computation import store_channels_last
-from hvd_gossip.train.backends.stored_mean import OptimizerState, read_mean
+from hvd_gossip.train.backends.optimizer_layout import kind_of
+from hvd_gossip.train.backends.stored_mean import OptimizerState, StoredMean, read_mean
 from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.config import folder_options
+from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_files, read_manifest
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.batches import map_tensors
+from hvd_gossip.utils.model_state import Snapshot
+from hvd_gossip.utils.saved_state import encode_changes
+from hvd_gossip.utils.torch_internals import own_buffers
 
 __all__ = ["InitialState", "first_model", "install_optimizer_state", "load", "newest", "stored_decisions"]
 
@@ -35,11 +43,14 @@ class InitialState(NamedTuple):
     """What a run takes over besides the tensors of its model.
 
     Attributes:
-        optimizer: the mean state of the optimizers. It is empty if the other run had another kind.
-        attributes: with `keep_epochs`, the Python attributes that the first replica has changed.
+        optimizer: the mean state of the optimizers.
+        optimizer_kind: their `kind_of`. An optimizer of another kind starts anew.
+        attributes: changes of the model as it was built, as `encode_changes` returns them: its buffers that have grown,
+            and with `keep_epochs` the Python attributes of the first replica.
     """
 
     optimizer: OptimizerState
+    optimizer_kind: list[str] | None
     attributes: dict[str, Any]
 
 
@@ -119,7 +130,7 @@ def load(model: nn.Module, config: TrainConfig, task: Task) -> InitialState:
             train.
     """
     if not is_needed(config):
-        return InitialState({}, {})
+        return InitialState({}, None, {})
     run = Path(config.init_from or "").expanduser()
     position, place = newest(run)
     check_epochs_left(config, position.epoch)
@@ -127,25 +138,84 @@ def load(model: nn.Module, config: TrainConfig, task: Task) -> InitialState:
     mean = read_mean(place, lambda: stand_in(model, config, task, other))
     own = model.state_dict()
     kept = {name: value for name, value in mean.model.items() if name in own and fits(value, own[name])}
-    new = [name for name in own if name not in kept]
+    grown = grown_buffers(model, mean)
+    new = [name for name in own if name not in kept and name not in grown]
     if 2 * len(new) > len(own):
         raise ValueError(
             f"{place} contains a different model than {type(model).__name__}. Use the same --model as that run."
         )
+    for name in stale_buffers(model, grown, new):
+        kept.pop(name, None)
+        grown.pop(name, None)
+        new.append(name)
     if new:
         warnings.warn(
             f"{run} has no {', '.join(new)} of the same shape, so these tensors are newly initialized.", stacklevel=1
         )
     own.update(kept)
     model.load_state_dict(own)
-    is_same_kind = other is not None and other.optimizer.name == (config.optimizer.name or "sgd")
-    if is_same_kind and mean.optimizer is None:
+    if mean.optimizer is None and other is not None and other.optimizer.name == (config.optimizer.name or "sgd"):
         warnings.warn(f"{run} does not name the parameters of its optimizer, whose state starts anew.", stacklevel=1)
-    moments = {name: values for name, values in (mean.optimizer or {}).items() if is_same_kind and name in kept}
+    moments = {name: values for name, values in (mean.optimizer or {}).items() if name in kept}
     # Tensors have been averaged above.
     attributes = {path: value for path, value in mean.attributes.items() if not path.endswith("._buffers")}
     attributes = {path: value for path, value in attributes.items() if "._parameters" not in path}
-    return InitialState(moments, attributes if config.keep_epochs and not new else {})
+    attributes = {path: value for path, value in attributes.items() if config.keep_epochs and not new}
+    return InitialState(moments, optimizer_kind(mean, other), attributes | as_changes(model, grown))
+
+
+def optimizer_kind(mean: StoredMean, other: TrainConfig | None) -> list[str] | None:
+    """Return the kind of a stored run's optimizer, from its checkpoint or else from its options."""
+    if mean.optimizer_kind or other is None:
+        return mean.optimizer_kind
+    return kind_of(create_optimizer(other.optimizer, [nn.Parameter(torch.empty(1, 1))], lr=1.0))
+
+
+def buffers_of(model: nn.Module) -> dict[str, Tensor | None]:
+    """Return the buffers by all their names, including those that are still None."""
+    modules = model.named_modules(remove_duplicate=False)
+    return {
+        f"{path}.{key}".lstrip("."): value for path, module in modules for key, value in own_buffers(module).items()
+    }
+
+
+def grown_buffers(model: nn.Module, mean: StoredMean) -> dict[str, Tensor]:
+    """Return the stored buffers that began as the model's own, and have got another shape in training."""
+    grown = {}
+    for name, buffer in buffers_of(model).items():
+        began_alike = mean.first_shapes.get(name) == getattr(buffer, "shape", None)
+        if name in mean.model and began_alike and not fits(mean.model[name], buffer):
+            grown[name] = mean.model[name]
+    return grown
+
+
+def stale_buffers(model: nn.Module, grown: Collection[str], new: Collection[str]) -> list[str]:
+    """Return the further buffers that start anew, because they have grown to fit a layer that starts anew.
+
+    The other buffers of that layer go with them, such as the flag that has frozen the observer of an old head.
+    """
+    parameters = [name for name, _ in model.named_parameters(remove_duplicate=False)]
+    layers = {name.rpartition(".")[0] for name in parameters}
+
+    def layer_of(name: str) -> str:
+        path = name.rpartition(".")[0]
+        return path if path in layers or not path else layer_of(path)
+
+    stale = {layer_of(name) for name in parameters if name in new} & set(map(layer_of, grown))
+    names = {*model.state_dict(), *grown}
+    return [name for name in buffers_of(model) if name in names and name not in new and layer_of(name) in stale]
+
+
+def as_changes(model: nn.Module, buffers: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return new values of buffers as changes. Checkpoints compare a model with the shapes that it was built with."""
+    if not buffers:
+        return {}
+    snapshot = Snapshot(model, model.parameters())
+    device = next(model.parameters()).device
+    for name, value in buffers.items():
+        path, _, key = name.rpartition(".")
+        own_buffers(model.get_submodule(path))[key] = value.to(device)
+    return encode_changes(snapshot.restore(), snapshot)
 
 
 def fits(value: Any, own: Any) -> bool:
@@ -176,20 +246,29 @@ def first_model(config: TrainConfig, task: Task) -> nn.Module:
 
 
 def install_optimizer_state(
-    optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, Tensor]], state: OptimizerState
+    optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, Tensor]], state: InitialState, is_stacked: bool = False
 ) -> None:
-    """Give an optimizer a state.
+    """Give an optimizer the state of another run, if it is of the same kind.
 
     Args:
         optimizer: a new one.
-        named: its parameters by name, `[rows, *shape]` where it serves several replicas.
+        named: the model's parameters by name.
         state: what `load` has returned; parameters without one start anew.
+        is_stacked: whether the optimizer serves several replicas, with parameters of shape `[rows, *shape]`.
     """
+    if state.optimizer_kind != kind_of(optimizer):
+        return
+    own = {parameter for group in optimizer.param_groups for parameter in group["params"]}
     for name, parameter in named:
-        for key, value in state.get(name, {}).items():
-            full = value.expand(parameter.shape) if 0 < value.dim() < parameter.dim() else value
-            if value.dim() and full.shape == parameter.shape:
+        shape = parameter.shape[1:] if is_stacked else parameter.shape
+        for key, value in state.optimizer.get(name, {}).items() if parameter in own else ():
+            if isinstance(value, Tensor) and value.shape == shape and is_averaged(key, value, shape):
                 # Optimizers keep their state in the memory format of its parameter.
-                optimizer.state[parameter][key] = torch.empty_like(parameter, dtype=full.dtype).copy_(full)
+                optimizer.state[parameter][key] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
             else:
-                optimizer.state[parameter][key] = (full.to(parameter.device) if value.dim() else full).clone()
+                optimizer.state[parameter][key] = map_tensors(partial(copy_for, parameter), value)
+
+
+def copy_for(parameter: Tensor, value: Tensor) -> Tensor:
+    """Return a copy of a tensor in an optimizer's state. Counters stay on the CPU."""
+    return value.to(parameter.device if value.dim() else value.device, copy=True)

@@ -28,6 +28,7 @@ from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.accumulation import MicroBatches
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.loading import Batch
+from hvd_gossip.train.backends.optimizer_layout import layout_of
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.interruptions import Request, StopCheck
@@ -123,8 +124,10 @@ class MPIBackend(Backend):
         self.optimizer.gossip.monitor.remedies = remedies_for(config.data)
         # The check would make the host wait for a GPU, and only the hooks of a user's model could edit gradients.
         self.optimizer.gossip.may_edit_gradients = is_user_task(config.task)
-        if config.init_from:
+        self.optimizer_layout = layout_of(self.optimizer, self.model.named_parameters())
+        if state:
             initial_model.install_optimizer_state(self.optimizer, self.model.named_parameters(), state)
+        if config.init_from:
             hvd.broadcast_optimizer_state(self.optimizer)
         self._seed()
         names = [name for name, _ in self.model.named_parameters()]
@@ -141,19 +144,19 @@ class MPIBackend(Backend):
         """Return the start-up line of the method."""
         return self._describe(self.optimizer.gossip.method, self.group.spans_nodes)
 
-    def _share_initial_model(self) -> Any:
-        """Give all ranks the model of rank 0; return there the optimizer's state that was saved with it."""
+    def _share_initial_model(self) -> initial_model.InitialState | None:
+        """Give all ranks the model of rank 0; return there the state that was saved with it."""
         config, ranks, size = self._setup.config, self.group, self.group.size
         state = ranks.run_collectively(
             lambda: None if ranks.rank else initial_model.load(self.model, config, self.task)
         )
         hvd.broadcast_parameters(self.model.state_dict())
-        attributes = ranks.bcast(state and state.attributes) if config.keep_epochs else {}
+        attributes = ranks.bcast(state and state.attributes) if config.init_from else {}
         # Rank 0 may have died with what it had loaded.
         if ranks.size < size:
             return self._share_initial_model()
         ranks.run_collectively(lambda: apply(decode_changes(attributes, self._new_model, self._device)))
-        return state.optimizer if state else {}
+        return state
 
     def _new_scaler(self) -> torch.amp.GradScaler:
         scaler = torch.amp.GradScaler(self._device.type, enabled=self.computation.precision == "fp16")

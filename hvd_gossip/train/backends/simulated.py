@@ -28,6 +28,7 @@ from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.clocks import attach_clock
 from hvd_gossip.train.backends.loading import Batch
+from hvd_gossip.train.backends.optimizer_layout import layout_of
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.backends.task_model import check_simulated_model
 from hvd_gossip.train.backends.vmap_defaults import count_fitting_replicas
@@ -61,8 +62,8 @@ class SimulatedBackend(Backend):
         super().__init__(setup, SingleProcess(), devices.choose(config.device, 0, 1), n, usable_cores())
         self.device_text, self._numbers = devices.describe(self._device, 1), list(range(n))
         is_uneven = min(self._shards.lengths) < self.steps_per_epoch
-        state = initial_model.load(self.model, config, self.task)
         obstacle = check_simulated_model(self.model, self._setup, self._device)
+        state = initial_model.load(self.model, config, self.task)
         # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
         may_skip_layers = bool(obstacle) and setup.conventions.expects_conditional_layers
         may_differ = may_skip_layers and not setup.algorithm.capabilities.averages_state
@@ -89,10 +90,11 @@ class SimulatedBackend(Backend):
         if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)
         self.optimizer, self.stepper = self.sim.optimizer, self.sim
-        for optimizer, parameters in zip(self.sim.optimizers.all, self.sim.optimizers.parameters, strict=True):
-            initial_model.install_optimizer_state(
-                optimizer, zip(self.sim.stack.parameters, parameters, strict=True), state.optimizer
-            )
+        optimizers = self.sim.optimizers
+        named = [list(zip(self.sim.stack.parameters, own, strict=True)) for own in optimizers.parameters]
+        self.optimizer_layout = layout_of(self.optimizer, named[0], optimizers.stacked)
+        for optimizer, parameters in zip(optimizers.all, named, strict=True):
+            initial_model.install_optimizer_state(optimizer, parameters, state, optimizers.stacked)
         measure = partial(measure_norms, self.sim)
         self.norms = NormRecorder(list(self.sim.stack.parameters), measure, config.norms_every)
         self.sim.observers.append(self._observe_norms)

@@ -15,13 +15,15 @@ from hvd_gossip.migrations.states import unnamed_parameters
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
 from hvd_gossip.sim.saved_replicas import saved_replicas
+from hvd_gossip.sim.stack import shapes_of
 from hvd_gossip.train import norms
+from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
 from hvd_gossip.train.records.checkpoint import read_files
 
 __all__ = ["OptimizerState", "StoredMean", "read_mean"]
 
-OptimizerState = dict[str, dict[str, Tensor]]
-"""The tensors of an optimizer's state by name, for each parameter by name."""
+OptimizerState = dict[str, dict[str, Any]]
+"""The entries of an optimizer's state by name, for each parameter by name."""
 Shapes = Mapping[str, Sequence[int]]
 
 
@@ -33,12 +35,16 @@ class StoredMean(NamedTuple):
         optimizer: the mean state of the optimizers, or None if it cannot be told which parameters it belongs to.
         attributes: the changed Python attributes of the first replica, as `encode_changes` returns them.
         augmentation: the state of each replica's generator.
+        first_shapes: those in the `state_dict` of the model as it was built, before any buffer has grown.
+        optimizer_kind: the result of `kind_of`, if the checkpoint has it.
     """
 
     model: dict[str, Any]
     optimizer: OptimizerState | None
     attributes: dict[str, Any]
     augmentation: list[Tensor]
+    first_shapes: Shapes
+    optimizer_kind: list[str] | None
 
 
 class Part(NamedTuple):
@@ -47,14 +53,18 @@ class Part(NamedTuple):
     Attributes:
         models: the `state_dict` of each replica. Those after the first may leave out what all of them share.
         optimizers: their states. One may serve several replicas, with tensors of shape `[rows, *shape]`.
-        parameters: the shapes of an optimizer's parameters by name, in its order, or None if they are unknown.
+        parameters: the shapes of an optimizer's parameters by name, in the order of their numbers, or None if they are
+            unknown.
+        is_stacked: whether an optimizer may serve several replicas.
     """
 
     models: Iterator[Mapping[str, Any]]
     optimizers: Sequence[Mapping[str, Any]]
     parameters: Shapes | None
+    is_stacked: bool
     attributes: dict[str, Any]
     augmentation: list[Tensor]
+    first_shapes: Shapes
 
 
 class Means:
@@ -97,16 +107,22 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
     has_names = True
     for state in read_files(place):
         saved = state["replicas"]
-        part = part_of_rank(saved, place) if "model" in saved else part_of_simulation(saved, place, rebuild)
+        layout = OptimizerLayout(*state["optimizer_layout"]) if "optimizer_layout" in state else None
+        if "model" in saved:
+            part = part_of_rank(saved, place, layout)
+        else:
+            part = part_of_simulation(saved, place, layout, rebuild)
         for replica in part.models:
             for name, value in replica.items():
                 model.add(name, value, isinstance(value, Tensor) and is_inexact(value))
         has_names &= part.parameters is not None
         for optimizer in part.optimizers if part.parameters else ():
-            add_optimizer(moments, optimizer, part.parameters or {})
+            add_optimizer(moments, optimizer, part.parameters or {}, part.is_stacked)
         attributes.append(part.attributes)
         augmentation += part.augmentation
-    return StoredMean(model.result(), by_parameter(moments) if has_names else None, attributes[0], augmentation)
+    optimizer_state = by_parameter(moments) if has_names else None
+    kind = layout.kind if layout else None
+    return StoredMean(model.result(), optimizer_state, attributes[0], augmentation, part.first_shapes, kind)
 
 
 def by_parameter(moments: Means) -> OptimizerState:
@@ -117,22 +133,31 @@ def by_parameter(moments: Means) -> OptimizerState:
     return state
 
 
-def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes) -> None:
-    """Add the state of an optimizer, by the rule of `is_averaged`."""
-    named = list(parameters.items())
-    for index, entries in state["state"].items():
-        name, shape = named[index]
-        for key, value in entries.items():
-            if isinstance(value, Tensor):
-                for row in value.unbind() if value.dim() > len(shape) else [value]:
-                    moments.add((name, key), row, is_averaged(key, row, torch.Size(shape)))
+def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes, is_stacked: bool) -> None:
+    """Add the state of an optimizer's parameters, by the rule of `is_averaged`."""
+    for index, (name, shape) in enumerate(parameters.items()):
+        for key, value in state["state"].get(index, {}).items():
+            if not isinstance(value, Tensor):
+                moments.add((name, key), value, is_mean=False)
+                continue
+            for row in value.unbind() if is_stacked and value.dim() > len(shape) else [value]:
+                moments.add((name, key), row, is_averaged(key, row, torch.Size(shape)))
 
 
-def part_of_rank(saved: Mapping[str, Any], place: Path) -> Part:
+def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout | None) -> Part:
     """Return what a rank has saved."""
     parameters = saved.get("parameters") or unnamed_parameters(saved, recorded_names(place))
-    attributes = saved.get("attributes", {})
-    return Part(iter([saved["model"]]), [saved["optimizer"]], parameters, attributes, [saved["augmentation"]])
+    if layout and parameters:
+        parameters = {name: parameters[name] for group in layout.groups for name in group if name}
+    return Part(
+        models=iter([saved["model"]]),
+        optimizers=[saved["optimizer"]],
+        parameters=parameters,
+        is_stacked=False,
+        attributes=saved.get("attributes", {}),
+        augmentation=[saved["augmentation"]],
+        first_shapes=saved.get("shapes", {}),
+    )
 
 
 def recorded_names(place: Path) -> list[str] | None:
@@ -143,14 +168,21 @@ def recorded_names(place: Path) -> list[str] | None:
     return None
 
 
-def part_of_simulation(saved: Mapping[str, Any], place: Path, rebuild: Callable[[], nn.Module]) -> Part:
-    """Return what a simulation has saved."""
+def part_of_simulation(
+    saved: Mapping[str, Any], place: Path, layout: OptimizerLayout | None, rebuild: Callable[[], nn.Module]
+) -> Part:
+    """Return what a simulation has saved. Its optimizers number the parameters in the model's order."""
     stacked = saved["events"]["simulator"] if "events" in saved else saved["simulator"]
     if "layout" not in stacked:
         stacked = stacked | named_stack(stacked, place, rebuild())
-    parameters = {name: slot[2] for name, slot in stacked["layout"].items()}
     return Part(
-        without_repetitions(stacked), stacked["optimizers"], parameters, stacked["changes"][0], saved["augmentation"]
+        models=without_repetitions(stacked),
+        optimizers=stacked["optimizers"],
+        parameters={name: slot[2] for name, slot in stacked["layout"].items()},
+        is_stacked=layout.is_stacked if layout else True,
+        attributes=stacked["changes"][0],
+        augmentation=saved["augmentation"],
+        first_shapes=shapes_of(stacked),
     )
 
 

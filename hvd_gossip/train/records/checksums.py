@@ -30,7 +30,7 @@ __all__ = [
     "take_checksums",
 ]
 
-SETS = {"train": "the training set", "test": "the test or validation set"}
+SETS = {"train": "the training data", "test": "the test or validation data"}
 
 
 class Checksums(NamedTuple):

@@ -1,0 +1,64 @@
+"""What an optimizer's `state_dict` does not tell: its class, and the names of the parameters that it only numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hvd_gossip.utils.model_state import is_users_module
+
+__all__ = ["OptimizerLayout", "check_same_layout", "kind_of", "layout_of"]
+
+STATE_OPTIONS = ("amsgrad", "centered", "momentum")
+"""With these options, PyTorch's optimizers expect further entries in a state that is not empty."""
+
+
+class OptimizerLayout(NamedTuple):
+    """The layout of an optimizer's state.
+
+    Attributes:
+        kind: the result of `kind_of`.
+        groups: the names of the parameters in each group. A simulation has None for frozen ones.
+        is_stacked: whether the optimizer serves several replicas, with tensors of shape `[rows, *shape]`.
+    """
+
+    kind: list[str]
+    groups: list[list[str | None]]
+    is_stacked: bool
+
+
+def layout_of(optimizer: Optimizer, named: Iterable[tuple[str, Tensor]], is_stacked: bool = False) -> OptimizerLayout:
+    """Return the layout of an optimizer, given its parameters by name."""
+    names = {parameter: name for name, parameter in named}
+    groups = [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
+    return OptimizerLayout(kind_of(optimizer), groups, is_stacked)
+
+
+def kind_of(optimizer: Optimizer) -> list[str]:
+    """Return the class of an optimizer, and the options that add to its state. Equal kinds can share a state.
+
+    Example:
+        >>> import torch
+        >>> kind_of(torch.optim.Adam([torch.zeros(1)], amsgrad=True))
+        ['torch.Adam', 'amsgrad']
+    """
+    module = type(optimizer).__module__
+    # The user's files may be renamed, and libraries move their classes between modules.
+    package = "" if is_users_module(module) else f"{module.partition('.')[0]}."
+    options = [name for name in STATE_OPTIONS if any(group.get(name) for group in optimizer.param_groups)]
+    return [package + type(optimizer).__name__, *options]
+
+
+def check_same_layout(saved: OptimizerLayout, own: OptimizerLayout) -> None:
+    """Check that `load_state_dict`, which goes by position, would give each parameter its own state.
+
+    Raises:
+        ValueError: it would not.
+    """
+    if saved.kind[0] != own.kind[0]:
+        raise ValueError(f"its optimizer was {saved.kind[0]}, but is now {own.kind[0]}")
+    if saved.groups != own.groups:
+        raise ValueError("its optimizer now has other parameter groups, or has them in another order")

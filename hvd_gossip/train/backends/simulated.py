@@ -277,5 +277,5 @@ def measure_norms(sim: Simulator) -> Tensor:
 
 def stacked_norms(tensors: list[Tensor]) -> Tensor:
     """Return the L2 norm of each tensor `[n, *shape]` on each replica, float32 `[n, tensors]`."""
-    vectors = (as_dense(tensor).flatten(1) for tensor in tensors)
+    vectors = (as_dense(tensor).reshape(len(tensor), -1) for tensor in tensors)
     return torch.stack([torch.linalg.vector_norm(vector, dim=1).float() for vector in vectors], dim=1).cpu()

@@ -1,12 +1,14 @@
 """The gradient of each replica's own loss at its own parameters, written into one `[n, d]` buffer.
 
 `torch.func.vmap` computes replicas in chunks, so that a chunk's activations stay in the cache. If that fails, or would
-lose something that the model does, the replicas are computed one by one, as on ranks.
+lose something that the model does, the replicas are computed one by one, as on ranks. Each new kind of batch is first
+compared with a plain replica, and every pass is watched for code that a script may switch on later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -16,7 +18,8 @@ from torch.func import vmap
 
 from hvd_gossip.sim.batches import Batch, Batches, Group, UnstackableError, each_batch, group_batches, split_group
 from hvd_gossip.sim.random_streams import RandomStreams
-from hvd_gossip.sim.stack import Stack, recurrent_module
+from hvd_gossip.sim.stack import Stack, recurrent_module, repeat
+from hvd_gossip.sim.vmap_checks import AutogradWatch, Results, find_difference, trial_point
 from hvd_gossip.utils.model_state import Snapshot, has_content
 from hvd_gossip.utils.saved_state import readable
 from hvd_gossip.utils.seeding import are_python_generators_unused, seeded
@@ -55,6 +58,7 @@ class Gradients:
         values: gradients, `[n, d]` for each of the stack's buffers, zero where there is none.
         present: which parameters of which replica have one, `[n, parameters]`.
         obstacle: why the replicas cannot be computed together, once that has been found.
+        compared: the kinds of batches for which `vmap` has given the results of a plain replica.
         max_chunk: the largest number of replicas that are computed together if `chunk` is None.
     """
 
@@ -68,7 +72,9 @@ class Gradients:
         recurrent = recurrent_module(stack.model)
         self.obstacle = recurrent and f"{recurrent!r} is recurrent"
         self.max_chunk = stack.n
-        self._checked: set[Hashable] = set()
+        self.compared: set[str] = set()
+        self._written_buffers: dict[str, list[str]] = {}
+        self._dtypes: set[torch.dtype] = set()
 
     def _allocate(self) -> None:
         self.values = self.stack.allocate()
@@ -107,19 +113,22 @@ class Gradients:
     def _compute_one_by_one(self, batches: Mapping[int, Batch], losses: Tensor) -> None:
         """Compute each replica exactly as its rank would."""
         template = self.stack.template()
-        parameters = list(self.stack.trained.values())
-        # A script may train the same model with a DistributedOptimizer, which must not count these passes.
-        has_optimizer = any(map(is_own_hook, self._hooks()))
         for index, batch in batches.items():
-            with torch.enable_grad(), self.streams.use(index), self.stack.use(index, template) as model:
-                loss = self.loss(model, *batch)
-                check_scalar(loss)
-                if has_optimizer:
-                    self._write(index, torch.autograd.grad(loss, parameters, allow_unused=True))
-                else:
-                    loss.backward()
-                    self._write(index, [parameter.grad for parameter in parameters])
-            losses[index] = loss.detach()
+            with self.streams.use(index), self.stack.use(index, template):
+                losses[index], gradients = self._plain_pass(batch)
+                self._write(index, gradients)
+
+    @torch.enable_grad()
+    def _plain_pass(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
+        """Return the loss and the gradients of the replica that the model is at the moment."""
+        parameters = list(self.stack.trained.values())
+        loss = self.loss(self.stack.model, *batch)
+        check_scalar(loss)
+        # A script may train the same model with a DistributedOptimizer, which must not count these passes.
+        if any(map(is_own_hook, self._hooks())):
+            return loss.detach(), torch.autograd.grad(loss, parameters, allow_unused=True)
+        loss.backward()
+        return loss.detach(), [parameter.grad for parameter in parameters]
 
     def _hooks(self) -> list[Callable[..., Any]]:
         return [hook for parameter in self.stack.trained.values() for hook in tensor_hooks(parameter)]
@@ -131,10 +140,8 @@ class Gradients:
                 raise LostEffectError("replicas have state of their own, or parameters have hooks")
             for group in group_batches(batches, self.stack.n):
                 for part in split_group(group, self._chunk_length(group)):
-                    # Under vmap, a model cannot branch on values. One check per kind of batch is therefore enough.
-                    kind = (part.kind, self.stack.model.training)
-                    losses[part.rows] = self._compute_part(part) if kind in self._checked else self._check_part(part)
-                    self._checked.add(kind)
+                    with self._explained():
+                        losses[part.rows] = self._compute_part(part)
                     is_done[part.rows] = True
         except (LostEffectError, UnstackableError) as error:
             self.obstacle = str(error)
@@ -147,60 +154,119 @@ class Gradients:
         samples = first.shape[1] if first.dim() > 1 else 1
         return self.chunk or min(self.max_chunk, max(1, CHUNK_SAMPLES // max(1, samples)))
 
-    def _compute_part(self, part: Group, before: Mapping[str, Tensor] | None = None) -> Tensor:
-        """Compute some replicas at once. Given a copy of their parameters, check how the model uses these."""
-        point = {name: value.detach().requires_grad_() for name, value in self.stack.point(part.rows).items()}
-        state = self.stack.module_buffers_of(part.rows)
-        # A gradient reaches the model's own parameters only through references that `functional_call` cannot replace.
-        originals = [p for p in self.stack.model.parameters() if p.requires_grad] if before else []
-        with torch.enable_grad():
-            with self.stack.batched_attention():
-                losses = self._losses(point, state, *part.batch)
-            check_scalar(losses[0])
-            # The sum of all losses has each replica's own gradient.
-            gradients = torch.autograd.grad(losses.sum(), [*point.values(), *originals], allow_unused=True)
-        if any(gradient is not None for gradient in gradients[len(point) :]):
-            raise LostEffectError("the model keeps references to its parameters outside of their modules")
-        if before and not all(has_content(point[name], value) for name, value in before.items()):
-            raise LostEffectError("the forward pass changes parameters")
-        self._write(part.rows, gradients[: len(point)])
-        self.stack.write_module_buffers(part.rows, state)
-        return losses.detach()
-
-    def _check_part(self, part: Group) -> Tensor:
-        """Do `_compute_part` if it does everything that ranks would do, and otherwise leave the replicas as they were.
-
-        Raises:
-            LostEffectError: it does not, or `vmap` fails and the user has not asked for chunks.
-        """
-        stack = self.stack
-        before = {name: value.clone() for name, value in stack.point(part.rows).items()}
-        # A buffer that is resized reaches into the rows of other replicas.
-        buffers = {name: value.clone() for name, value in stack.module_buffers.items()}
-        snapshot = Snapshot(stack.model, [*stack.trained.values(), *stack.model.buffers()])
-        stack.has_lost_assignment = False
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        """Turn a failure of `vmap` into a `LostEffectError`, or a `ValueError` if the user has asked for chunks."""
         try:
-            with seeded(0, with_torch=False):
-                losses = self._compute_part(part, before)
-                if not are_python_generators_unused(0):
-                    raise LostEffectError("the model draws random numbers from NumPy or Python")
-            if stack.has_lost_assignment:
-                raise LostEffectError("the forward pass assigns or resizes a buffer")
-            if changes := snapshot.changes():
-                raise LostEffectError(f"the forward pass changes {readable(changes[0].path) or 'an attribute'}")
+            yield
+        except LostEffectError:
+            raise
         except Exception as error:
-            snapshot.restore()
-            for name, value in before.items():
-                stack.parameters[name][part.rows] = value
-            for name, value in buffers.items():
-                stack.module_buffers[name].copy_(value)
-            if isinstance(error, LostEffectError):
-                raise
             if self.chunk and isinstance(error, RuntimeError):
                 raise ValueError(self._advice(str(error))) from error
             # A mistake in the model shows again when it is called without vmap.
             raise LostEffectError(f"vmap fails ({type(error).__name__})") from error
+
+    def _compute_part(self, part: Group) -> Tensor:
+        """Compute some replicas at once, or leave them as they were and raise an error."""
+        # Under vmap, a model cannot branch on values. One trial per kind of batch is therefore enough.
+        kind = repr((part.kind, self.stack.model.training))
+        if kind not in self._written_buffers:
+            self._try(part, kind)
+        state = self.stack.module_buffers_of(part.rows)
+        before = {name: state[name].clone() for name in self._written_buffers[kind]}
+        try:
+            losses, gradients = self._batched_pass(self.stack.point(part.rows), state, part.batch)
+        except Exception:
+            for name, value in before.items():
+                self.stack.module_buffers[name][part.rows] = value
+            raise
+        self._write(part.rows, gradients)
+        self.stack.write_module_buffers(part.rows, state)
         return losses
+
+    @torch.enable_grad()
+    def _batched_pass(
+        self, parameters: Mapping[str, Tensor], state: Mapping[str, Tensor], batch: Batch
+    ) -> tuple[Tensor, Sequence[Tensor | None]]:
+        """Return the losses and the gradients of stacked replicas."""
+        point = {name: value.detach().requires_grad_() for name, value in parameters.items()}
+        watch = AutogradWatch(self._dtypes)
+        self.stack.has_lost_assignment = False
+        with self.stack.batched_attention():
+            losses = self._losses(point, state, *batch, watch=watch)
+        if watch.question:
+            raise LostEffectError(f"the model or a backward hook uses {watch.question}, which vmap hides")
+        if self.stack.has_lost_assignment:
+            raise LostEffectError("the forward pass assigns or resizes a buffer")
+        check_scalar(losses[0])
+        # A gradient reaches the model's own parameters only through references that `functional_call` cannot replace.
+        originals = [parameter for parameter in self.stack.trained.values() if parameter.requires_grad]
+        # The sum of all losses has each replica's own gradient.
+        gradients = torch.autograd.grad(losses.sum(), [*point.values(), *originals], allow_unused=True)
+        if any(gradient is not None for gradient in gradients[len(point) :]):
+            raise LostEffectError("the model keeps references to its parameters outside of their modules")
+        return losses.detach(), gradients[: len(point)]
+
+    def _try(self, part: Group, kind: str) -> None:
+        """Check on copies of a replica that `vmap` does everything that a rank would do.
+
+        Raises:
+            LostEffectError: it does not.
+        """
+
+        def compute(nudge: int) -> tuple[Results, Results]:
+            return self._try_batched(part, kind, nudge), self._try_plain(part, nudge)
+
+        device = self.stack.buffers[0].device
+        with torch.random.fork_rng([device] if device.type == "cuda" else []):
+            # A resumed run does not compare again, so that it cannot decide differently.
+            if kind in self.compared:
+                self._try_batched(part, kind, 0)
+            elif name := find_difference(compute):
+                raise LostEffectError(f"vmap changes {name}")
+        self.compared.add(kind)
+
+    def _copies(self, part: Group, nudge: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return parameters and buffers for a trial, which are made from those of the part's first replica."""
+        row = int(part.rows[0]) if isinstance(part.rows, Tensor) else part.rows.start
+        buffers = {name: value.clone() for name, value in self.stack.module_buffers_of(row).items()}
+        return trial_point(self.stack.point(row), nudge, self._dtypes), buffers
+
+    def _try_batched(self, part: Group, kind: str, nudge: int) -> Results:
+        """Return the results of the first of two replicas under `vmap`, and note which buffers the model writes."""
+        stack = self.stack
+        parameters, buffers = self._copies(part, nudge)
+        point = {name: repeat(value, 2) for name, value in parameters.items()}
+        state = {name: repeat(value, 2) for name, value in buffers.items()}
+        pair = part._replace(tensors=[torch.stack([tensor[0], tensor[-1]]) for tensor in part.tensors])
+        snapshot = Snapshot(stack.model, [*stack.trained.values(), *stack.model.buffers()])
+        try:
+            with seeded(0, with_torch=False):
+                losses, gradients = self._batched_pass(point, state, pair.batch)
+                if not are_python_generators_unused(0):
+                    raise LostEffectError("the model draws random numbers from NumPy or Python")
+        finally:
+            changes = snapshot.restore()
+        if changes:
+            raise LostEffectError(f"the forward pass changes {readable(changes[0].path) or 'an attribute'}")
+        if not all(has_content(point[name][0], value) for name, value in parameters.items()):
+            raise LostEffectError("the forward pass changes parameters")
+        self._written_buffers[kind] = [name for name in buffers if not has_content(state[name][0], buffers[name])]
+        return {name: value[0].clone() for name, value in self._results(losses, gradients, state).items()}
+
+    def _try_plain(self, part: Group, nudge: int) -> Results:
+        """Return the results of a replica without `vmap`."""
+        parameters, buffers = self._copies(part, nudge)
+        first = part._replace(tensors=[tensor[0].clone() for tensor in part.tensors])
+        with self.stack.template().use(parameters, buffers, []):
+            loss, gradients = self._plain_pass(first.batch)
+        return self._results(loss, gradients, buffers)
+
+    def _results(self, loss: Tensor, gradients: Sequence[Tensor | None], buffers: Mapping[str, Tensor]) -> Results:
+        named = zip(self.stack.trained, gradients, strict=True)
+        results = {f"the gradient of {name!r}": gradient for name, gradient in named if gradient is not None}
+        return {"the loss": loss, **results, **{f"the buffer {name!r}": value for name, value in buffers.items()}}
 
     def _advice(self, error: str) -> str:
         if "randomness" in error and self.randomness == "ranks":
@@ -210,8 +276,9 @@ class Gradients:
             )
         return f"replicas of this model cannot be computed together. Use chunk=1 (torch.func.vmap: {error})"
 
-    def _loss(self, point: dict[str, Tensor], state: dict[str, Tensor], *batch: Any) -> Tensor:
-        return self.loss(partial(self.stack.call_with, point | state), *batch)
+    def _loss(self, point: dict[str, Tensor], state: dict[str, Tensor], *batch: Any, watch: AutogradWatch) -> Tensor:
+        with watch:
+            return self.loss(partial(self.stack.call_with, point | state), *batch)
 
     @torch.no_grad()
     def _write(self, rows: Any, gradients: Sequence[Tensor | None]) -> None:

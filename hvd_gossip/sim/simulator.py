@@ -65,8 +65,8 @@ class Simulator(Runner):
             as ranks on different nodes do by default.
         group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
             hold their mean, and the graph connects groups instead of replicas.
-        chunk: the number of replicas that are computed together (default: enough for 1,024 samples). The first step
-            finds out whether the model allows this, and otherwise replicas are computed one by one.
+        chunk: the number of replicas that are computed together (default: enough for 1,024 samples). If the results
+            would differ from those of a plain replica, replicas are computed one by one.
         randomness: "ranks" gives each replica the random numbers that its rank would draw. "different" draws other
             numbers, but works with any `chunk`.
         uneven: whether a replica may have no batch in some steps.
@@ -332,6 +332,7 @@ class Simulator(Runner):
             "optimizers": self.optimizers.state_dict(),
             "random": self.gradients.streams.states,
             "obstacle": self.gradients.obstacle,
+            "compared": sorted(self.gradients.compared),
             "feedback": self.feedback.state_dict() if self.feedback else None,
             **({"mean_gradients": self._four_bits.state_dict()} if self._four_bits else {}),
         }
@@ -350,6 +351,7 @@ class Simulator(Runner):
         self.gradients.streams.states = dict(state["random"])
         # The two ways round differently, and the obstacle may not show again.
         self.gradients.obstacle = state.get("obstacle") or self.gradients.obstacle
+        self.gradients.compared = set(state.get("compared", ()))
         if self.feedback:
             self.feedback.load_state_dict(state.get("feedback") or initial_state(self.feedback.size))
         if self._four_bits:

@@ -61,6 +61,7 @@ __all__ = [
     "has_averaged",
     "has_step_hooks",
     "has_unscaled",
+    "hides_gradient",
     "is_called_by_checkpoint",
     "is_compiling_full_graph",
     "is_creating_optimizer_state",
@@ -218,6 +219,14 @@ def is_compiling_full_graph() -> bool:
 def is_in_transform() -> bool:
     """Return whether a transform of `torch.func` is running."""
     return torch._C._are_functorch_transforms_active()
+
+
+def hides_gradient(tensor: Tensor) -> bool:
+    """Return whether a tensor requires a gradient, but says that it does not because `vmap` has wrapped it."""
+    inner = tensor
+    while torch._C._functorch.is_batchedtensor(inner):
+        inner = torch._C._functorch.get_unwrapped(inner)
+    return inner.requires_grad and not tensor.requires_grad
 
 
 def outside_transforms() -> AbstractContextManager[Any]:

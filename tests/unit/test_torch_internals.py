@@ -212,6 +212,15 @@ def test_transforms():
     assert (seen, internals.is_in_transform()) == ([(True, True)], False)
 
 
+def test_hides_gradient():
+    seen = []
+    weights = torch.ones(2, requires_grad=True)
+    torch.func.vmap(lambda w, x: seen.extend(map(internals.hides_gradient, (w, x, weights))) or x)(
+        weights, torch.ones(2)
+    )
+    assert seen == [True, False, False]
+
+
 @pytest.mark.parametrize("is_reentrant", [False, True])
 def test_is_in_backward_and_call_after_backward(is_reentrant):
     first, last = nn.Linear(1, 1), nn.Linear(1, 1)

@@ -19,7 +19,8 @@ from torch.func import vmap
 from hvd_gossip.sim.batches import Batch, Batches, Group, UnstackableError, each_batch, group_batches, split_group
 from hvd_gossip.sim.random_streams import RandomStreams
 from hvd_gossip.sim.stack import Stack, recurrent_module, repeat
-from hvd_gossip.sim.vmap_checks import AutogradWatch, Results, find_difference, trial_point
+from hvd_gossip.sim.template import unfreezing_error
+from hvd_gossip.sim.vmap_checks import AutogradWatch, DtypeWatch, Results, find_difference, trial_point
 from hvd_gossip.utils.model_state import Snapshot, has_content
 from hvd_gossip.utils.saved_state import readable
 from hvd_gossip.utils.seeding import are_python_generators_unused, seeded
@@ -72,9 +73,10 @@ class Gradients:
         recurrent = recurrent_module(stack.model)
         self.obstacle = recurrent and f"{recurrent!r} is recurrent"
         self.max_chunk = stack.n
+        self._frozen = {name: p for name, p in stack.model.named_parameters() if name in stack.frozen}
         self.compared: set[str] = set()
         self._written_buffers: dict[str, list[str]] = {}
-        self._dtypes: set[torch.dtype] = set()
+        self._precision = DtypeWatch()
 
     def _allocate(self) -> None:
         self.values = self.stack.allocate()
@@ -92,7 +94,15 @@ class Gradients:
         Args:
             batches: of all replicas; None for those without one.
             keep: leave the gradients of replicas without a batch as they are.
+
+        Raises:
+            ValueError: a parameter has been unfrozen.
         """
+        for name, parameter in self._frozen.items():
+            if parameter.requires_grad:
+                raise unfreezing_error(name)
+            # An optimizer may hold it, and would apply a gradient that is left from earlier training.
+            parameter.grad = None
         losses = self.values[0].new_full((self.stack.n,), torch.nan, dtype=self.values[0].dtype.to_real())
         if not keep and any(batch is None for batch in batches):
             self.present.fill_(False)
@@ -138,6 +148,8 @@ class Gradients:
         try:
             if any(self.stack.changes) or not all(map(is_own_hook, self._hooks())):
                 raise LostEffectError("replicas have state of their own, or parameters have hooks")
+            if not all(parameter.requires_grad for parameter in self.stack.trained.values()):
+                raise LostEffectError("a parameter has been frozen")
             for group in group_batches(batches, self.stack.n):
                 for part in split_group(group, self._chunk_length(group)):
                     with self._explained():
@@ -187,11 +199,11 @@ class Gradients:
 
     @torch.enable_grad()
     def _batched_pass(
-        self, parameters: Mapping[str, Tensor], state: Mapping[str, Tensor], batch: Batch
+        self, parameters: Mapping[str, Tensor], state: dict[str, Tensor], batch: Batch
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return the losses and the gradients of stacked replicas."""
         point = {name: value.detach().requires_grad_() for name, value in parameters.items()}
-        watch = AutogradWatch(self._dtypes)
+        watch = AutogradWatch()
         self.stack.has_lost_assignment = False
         with self.stack.batched_attention():
             losses = self._losses(point, state, *batch, watch=watch)
@@ -201,7 +213,7 @@ class Gradients:
             raise LostEffectError("the forward pass assigns or resizes a buffer")
         check_scalar(losses[0])
         # A gradient reaches the model's own parameters only through references that `functional_call` cannot replace.
-        originals = [parameter for parameter in self.stack.trained.values() if parameter.requires_grad]
+        originals = self.stack.trained.values()
         # The sum of all losses has each replica's own gradient.
         gradients = torch.autograd.grad(losses.sum(), [*point.values(), *originals], allow_unused=True)
         if any(gradient is not None for gradient in gradients[len(point) :]):
@@ -231,7 +243,7 @@ class Gradients:
         """Return parameters and buffers for a trial, which are made from those of the part's first replica."""
         row = int(part.rows[0]) if isinstance(part.rows, Tensor) else part.rows.start
         buffers = {name: value.clone() for name, value in self.stack.module_buffers_of(row).items()}
-        return trial_point(self.stack.point(row), nudge, self._dtypes), buffers
+        return trial_point(self.stack.point(row), nudge, self._precision.dtypes), buffers
 
     def _try_batched(self, part: Group, kind: str, nudge: int) -> Results:
         """Return the results of the first of two replicas under `vmap`, and note which buffers the model writes."""
@@ -259,7 +271,7 @@ class Gradients:
         """Return the results of a replica without `vmap`."""
         parameters, buffers = self._copies(part, nudge)
         first = part._replace(tensors=[tensor[0].clone() for tensor in part.tensors])
-        with self.stack.template().use(parameters, buffers, []):
+        with self.stack.template().use(parameters, buffers, []), self._precision:
             loss, gradients = self._plain_pass(first.batch)
         return self._results(loss, gradients, buffers)
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from hvd_gossip.utils.model_state import Change, Snapshot, apply
 from hvd_gossip.utils.torch_internals import own_buffers
 
-__all__ = ["Template"]
+__all__ = ["Template", "unfreezing_error"]
 
 
 class Template:
@@ -74,10 +74,7 @@ class Template:
             changes[:] = self._snapshot.restore()
             torch.clear_autocast_cache()
         if thawed := next(filter(None, (self._frozen.get(id(c.target)) for c in changes if c.content is True)), None):
-            raise ValueError(
-                f"The model unfreezes {thawed!r} during training, but the simulator trains a fixed set of parameters. "
-                "Train on ranks, or simulate each stage as a run of its own."
-            )
+            raise unfreezing_error(thawed)
 
     @contextmanager
     def holding(self, parameters: Sequence[Tensor]) -> Iterator[None]:
@@ -118,3 +115,11 @@ class Template:
             if value is copies[name] or self._owners[name] == 1:
                 row.copy_(value)
                 held[key] = self._buffers[name]
+
+
+def unfreezing_error(name: str) -> ValueError:
+    """Return the error for a frozen parameter that now requires a gradient."""
+    return ValueError(
+        f"The model unfreezes {name!r} during training, but the simulator trains a fixed set of parameters. "
+        "Train on ranks, or simulate each stage as a run of its own."
+    )

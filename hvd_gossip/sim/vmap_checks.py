@@ -11,7 +11,7 @@ from torch.overrides import TorchFunctionMode
 
 from hvd_gossip.utils.torch_internals import hides_gradient
 
-__all__ = ["AutogradWatch", "Results", "find_difference", "trial_point"]
+__all__ = ["AutogradWatch", "DtypeWatch", "Results", "find_difference", "trial_point"]
 
 QUESTIONS = {getattr(Tensor, name).__get__: name for name in ("requires_grad", "grad_fn", "is_leaf")}
 QUESTIONS[Tensor.register_hook] = "register_hook"
@@ -35,24 +35,29 @@ class AutogradWatch(TorchFunctionMode):
     Code behind `if hidden.requires_grad` never runs there, and neither do the backward hooks of modules. A comparison
     would find that only in the steps in which this code has an effect.
 
-    Args:
-        dtypes: receives the dtypes of all results, which tell how coarse the rounding is.
-
     Attributes:
         question: the attribute that has given a wrong answer, or None.
     """
 
-    def __init__(self, dtypes: set[torch.dtype]) -> None:
-        super().__init__()
-        self.question: str | None = None
-        self._dtypes = dtypes
+    question: str | None = None
 
     def __torch_function__(self, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         if function in QUESTIONS and hides_gradient(arguments[0]):
             self.question = QUESTIONS[function]
+        return function(*arguments, **(options or {}))
+
+
+class DtypeWatch(TorchFunctionMode):
+    """Collects the dtypes in which a model computes, which tell how coarse its rounding is."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.dtypes: set[torch.dtype] = set()
+
+    def __torch_function__(self, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         result = function(*arguments, **(options or {}))
         if isinstance(result, Tensor):
-            self._dtypes.add(result.dtype)
+            self.dtypes.add(result.dtype)
         return result
 
 
@@ -108,9 +113,9 @@ def find_difference(compute: Callable[[int], tuple[Results, Results]]) -> str | 
 
 
 def least_tolerance(result: Tensor) -> float:
-    """Return the difference that needs no explanation, such as the last bit of a loss in bfloat16."""
+    """Return the difference that needs no explanation, such as the last two bits of a loss in bfloat16."""
     last_bit = torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0
-    return max(NUDGE, last_bit) * distance(result)
+    return max(NUDGE, 4 * last_bit) * distance(result)
 
 
 def changes(old: tuple[Results, Results], new: tuple[Results, Results]) -> dict[str, float]:

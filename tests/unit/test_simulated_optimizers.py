@@ -248,6 +248,17 @@ def test_gossip_sees_the_gradients_that_a_hook_leaves():
     torch.testing.assert_close(train(simulator(halving), range(12)), train(expected, range(12)))
 
 
+def test_frozen_parameters_in_the_optimizer_stay_as_they_are():
+    sim = simulator(by_shape)
+    frozen = sim.stack.model[0].weight
+    frozen.grad = torch.ones_like(frozen)
+    train(sim, range(1))
+    assert torch.equal(frozen, network()[0].weight)
+    frozen.requires_grad_()
+    with pytest.raises(ValueError, match="unfreezes '0.weight'"):
+        train(sim, range(1))
+
+
 def test_a_hook_for_all_optimizers_sees_plain_shapes():
     shapes = []
     with register_optimizer_step_post_hook(lambda own, *_: shapes.append(own.param_groups[0]["params"][0].shape)):

@@ -118,6 +118,10 @@ def hook_parameter(model):
     model.features.weight.register_hook(torch.neg)
 
 
+def freeze(model):
+    model.features.requires_grad_(False)
+
+
 def adam(parameters):
     return torch.optim.Adam([{"params": parameters[:2], "lr": 0.0}, {"params": parameters[2:]}], 0.05, eps=1e-30)
 
@@ -160,8 +164,8 @@ def test_what_vmap_would_lose_is_computed_one_by_one(function):
     assert check_against_plain_pytorch(function)
 
 
-@pytest.mark.parametrize("change", [hook_module, hook_parameter])
-def test_a_hook_may_be_registered_during_training(change):
+@pytest.mark.parametrize("change", [hook_module, hook_parameter, freeze])
+def test_a_script_may_change_the_model_during_training(change):
     assert check_against_plain_pytorch(unchanged, change)
 
 
@@ -215,7 +219,7 @@ def last_token(model, inputs, labels):
 ORDINARY = {
     "attention": (Pooled, gradients.cross_entropy),
     "convolutions": (convolutions, gradients.cross_entropy),
-    "autocast": (lambda: nn.Sequential(nn.Flatten(), nn.Linear(192, 8), Pooled().head), in_bfloat16),
+    "autocast": (convolutions, in_bfloat16),
     "resnet20": (lambda: IMAGE_MODELS["resnet20"]((3, 8, 8), 3), gradients.cross_entropy),
     "gpt": (lambda: SmallGPT(10, 8), last_token),
 }

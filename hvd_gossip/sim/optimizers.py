@@ -135,7 +135,8 @@ class LocalOptimizers:
         if template:
             for index in range(len(self.all)):
                 self._run_pre_hooks(index, template)
-        if feedback and feedback.shares_second_moments(self.lead):
+        # Code that is still part of the step may change the gradients after their squares have been shared.
+        if feedback and feedback.shares_second_moments(self.lead) and not (template and runs_user_code(self.lead)):
             feedback.share_second_moments(list(self.blocks()))
         for index in range(len(self.all)):
             self._step(index, feedback, template)

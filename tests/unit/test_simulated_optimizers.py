@@ -82,14 +82,14 @@ def with_teacher(model):
 
 
 def patched(model):
-    optimizer = optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    optimizer = optim.Adam(model.parameters(), 0.02)
 
-    @functools.wraps(optim.SGD.step)
+    @functools.wraps(optim.Adam.step)
     def step(self):
         (group,) = self.param_groups
         group["count"] = group.get("count", 0) + 1
-        nn.utils.clip_grad_norm_(group["params"], 1 / group["count"])
-        optim.SGD.step(self)
+        nn.utils.clip_grad_norm_(group["params"], 0.1 / group["count"])
+        optim.Adam.step(self)
 
     optimizer.step = step.__get__(optimizer)
     return optimizer

@@ -140,6 +140,8 @@ class LocalOptimizers:
             feedback.share_second_moments(list(self.blocks()))
         for index in range(len(self.all)):
             self._step(index, feedback, template)
+        # The lead may belong to a replica that has gone, and then takes no steps of its own.
+        copy_options(self.all[0], self.lead)
 
     def blocks(self) -> Iterator[Block]:
         """Yield each optimizer with the gradients and the learning rates of this step."""

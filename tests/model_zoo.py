@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from torch.nn.utils import rnn
 from torch.utils.checkpoint import checkpoint
 
-from hvd_gossip.tasks import Recipe, Task
+from hvd_gossip.tasks import Metric, Recipe, Task
 
 WIDTH = 6
 TRAIN, TEST = 48, 20
@@ -312,6 +312,59 @@ class Recurrent(nn.Module):
         return self.head(self.gru(packed)[1][0])
 
 
+class Tagger(Layer):
+    """Its loss for several labels has shape [1], as for DataParallel."""
+
+    def forward(self, x, labels=None):
+        logits = self.linear(x)
+        if labels is None:
+            return (logits,)
+        return F.binary_cross_entropy_with_logits(logits, labels).view(1), logits
+
+
+class Wrapper(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.inner = Tagger()
+
+    def forward(self, *args, **kwargs):
+        return self.inner(*args, **kwargs)
+
+
+class Detector(Layer):
+    """It has the interface of torchvision's detectors."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(WIDTH)
+
+    def forward(self, images, targets=None):
+        boxes = self.linear(self.norm(torch.stack([image.mean(0) for image in images])))
+        if not self.training:
+            return [{"boxes": row} for row in boxes]
+        errors = boxes - torch.stack([target["boxes"] for target in targets])
+        return {"loss_squares": errors.square().mean(), "regression": errors.abs().mean()}
+
+
+def box_errors(detections, targets):
+    pairs = zip(detections, targets, strict=True)
+    return torch.stack([(found["boxes"] - target["boxes"]).abs().mean() for found, target in pairs])
+
+
+def as_tuples(samples):
+    return tuple(zip(*samples, strict=True))
+
+
+class Tokens(nn.Embedding):
+    def forward(self, input_ids, labels):
+        return {"loss": F.cross_entropy(super().forward(input_ids[0]), labels[0], ignore_index=255)}
+
+
+def flatten(samples):
+    """Pack all samples into one row."""
+    return {key: torch.cat([sample[key] for sample in samples])[None] for key in samples[0]}
+
+
 def pack(samples):
     rows, labels = zip(*samples, strict=True)
     return rnn.pack_sequence(rows, enforce_sorted=False), torch.stack(labels)
@@ -345,6 +398,21 @@ def parts(name):
     if name == "packed":
         return [(x[index, : 3 + index % 4, None], y[index]) for index in range(count)], Recurrent, pack
 
+    if name == "wrapped loss":
+        return [{"x": row, "label": (row > 0.5).double()} for row in x], Wrapper, None
+    if name == "detector":
+        samples = [(row.expand(1 + index % 3, -1), {"boxes": row.flip(0)}) for index, row in enumerate(x)]
+        return samples, Detector, as_tuples
+    if name == "one row":
+        labels = (tokens % 3).masked_fill(tokens > 9, 255)
+        labels[:, 0] = 0
+        # The second test batch has no label.
+        labels[TRAIN + 4 : TRAIN + 8] = 255
+        samples = [{"input_ids": tokens[i, : 3 + i % 5], "labels": labels[i, : 3 + i % 5]} for i in range(count)]
+        return samples, lambda: Tokens(12, 3), flatten
+    if name == "bfloat16":
+        return list(zip(x.float(), y, strict=True)), lambda: nn.Linear(WIDTH, 3).bfloat16(), None
+
     def network():
         layers = [LAYERS[layer]() for layer in name.split("+")]
         return nn.Sequential(nn.Linear(WIDTH, WIDTH), *layers, nn.Tanh(), nn.Linear(WIDTH, 3))
@@ -355,17 +423,26 @@ def parts(name):
 def task(folder):
     samples, network, collate_fn = parts(folder)
     train, test = (torch.utils.data.Subset(samples, part) for part in (range(TRAIN), range(TRAIN, TRAIN + TEST)))
-    models = {"net": lambda: network().double()}
-    return Task("zoo", train, test, models, "synthetic", recipe=RECIPE, collate_fn=collate_fn)
+    models = {"net": network if folder == "bfloat16" else lambda: network().double()}
+    options = {"metric": Metric("error", box_errors, higher_is_better=False)} if folder == "detector" else {}
+    return Task("zoo", train, test, models, "synthetic", recipe=RECIPE, collate_fn=collate_fn, **options)
 
 
 def plain_loss(name, model, samples):
-    """Return the loss of some samples, as a script without our package computes it."""
+    """Return the loss of some samples, as a script without our package computes it, or a detector's test error."""
     if name == "gpt2":
         tokens = torch.tensor([sample["input_ids"] for sample in samples])
         return model(input_ids=tokens, labels=tokens).loss
     if name == "bert":
         batch = pad(samples)
         return model(labels=batch.pop("label"), **batch).loss
+    if name == "wrapped loss":
+        batch = torch.utils.data.default_collate(samples)
+        return model(batch["x"], batch["label"])[0]
+    if name == "detector":
+        images, targets = as_tuples(samples)
+        return sum(model(images, targets).values()) if model.training else box_errors(model(images), targets).mean()
+    if name == "one row":
+        return model(**flatten(samples))["loss"]
     *inputs, labels = pack(samples) if name == "packed" else torch.utils.data.default_collate(samples)
     return F.cross_entropy(model(*inputs), labels)

@@ -38,7 +38,8 @@ def stopped_in_second_epoch():
 
 def new_model(task):
     torch.manual_seed(SEED)
-    return task.models["net"]().train()
+    model = task.models["net"]().train()
+    return model.float() if next(model.parameters()).dtype == torch.bfloat16 else model
 
 
 def batches_of(task, n, rank, epoch):
@@ -67,7 +68,7 @@ def train_plainly(name, n):
             states[rank] = torch.get_rng_state()
         for key, parameters in zip(names, zip(*(model.parameters() for model in models), strict=True), strict=True):
             if key in trained:
-                mixed = torch.tensordot(weights, torch.stack(parameters).detach(), 1)
+                mixed = torch.tensordot(weights.to(parameters[0].dtype), torch.stack(parameters).detach(), 1)
                 for parameter, value in zip(parameters, mixed, strict=True):
                     parameter.data = value.clone()
     return average(models)
@@ -121,7 +122,6 @@ def check_model(name, path, expected, tolerance=1e-7):
     task = model_zoo.task(name)
     model = new_model(task).eval()
     model.load_state_dict(saved)
-    size = RECIPE.batch_size
-    parts = [[task.test[index] for index in range(start, start + size)] for start in range(0, len(task.test), size)]
-    loss = sum(model_zoo.plain_loss(name, model, samples).item() for samples in parts) / len(parts)
-    assert json.loads(path.with_suffix(".json").read_text())["loss"] == pytest.approx(loss, rel=1e-6)
+    loss = model_zoo.plain_loss(name, model, [task.test[index] for index in range(len(task.test))]).item()
+    record = json.loads(path.with_suffix(".json").read_text())
+    assert record["error" if name == "detector" else "loss"] == pytest.approx(loss, rel=1e-6)

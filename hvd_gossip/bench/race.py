@@ -33,7 +33,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, horovod
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.torch.averaging import averageable
-from hvd_gossip.train.backends.evaluation import means, totals
+from hvd_gossip.train.backends.evaluation import evaluate
 from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["Curve", "Race"]
@@ -177,8 +177,10 @@ class Replica:
         world = self._world
         self._mean.load_state_dict(self._model.state_dict())
         allreduce.means_(world, averageable(self._mean))
-        sums = totals(self._mean, self._task, torch.device("cpu"), world.size, world.rank)
-        return means(self._task, allreduce.sum_(world, sums).tolist())
+        part = evaluate(self._mean, self._task, torch.device("cpu"), world.size, world.rank)
+        scores = part.compute_on(world, world.size)
+        assert scores is not None
+        return scores.loss or 0.0, scores.score
 
 
 class Race:

@@ -99,17 +99,26 @@ class Conventions(NamedTuple):
         seeds_user_code: whether all generators are seeded for a task file's models and samples.
         fits_metric: whether the loss replaces the default metric of a model that is no classifier.
         expects_conditional_layers: whether batches and simulated optimizers allow for layers that do not always run.
+        keeps_16_bits: whether the model of a task file is trained in the dtypes that its constructor has chosen.
     """
 
     reads_text_verbatim: bool = False
     seeds_user_code: bool = True
     fits_metric: bool = True
     expects_conditional_layers: bool = True
+    keeps_16_bits: bool = False
+
+    @property
+    def trains_in_float32(self) -> bool:
+        """Whether trained 16-bit parameters become float32. The releases without seeds are older than that rule."""
+        return self.seeds_user_code and not self.keeps_16_bits
 
 
 def conventions_of(about: Mapping[str, Any]) -> Conventions:
     """Return the conventions of a stored run, given the entries of its about.json."""
     conventions = Conventions(reads_text_verbatim="digest" not in about["task"])
+    # The entry came with the release that converts 16-bit parameters.
+    conventions = conventions._replace(keeps_16_bits="epoch_samples" not in about)
     if "files" in about["task"]:
         return conventions
     # Releases up to 0.5.0 recorded no checksums of task files.

@@ -14,6 +14,7 @@ from hvd_gossip.tasks.digits import digits
 from hvd_gossip.tasks.fashion_mnist import fashion_mnist
 from hvd_gossip.tasks.imagenet import imagenet
 from hvd_gossip.tasks.images import Images
+from hvd_gossip.tasks.labels import BatchWeight
 from hvd_gossip.tasks.python_topics import python_topics
 from hvd_gossip.tasks.validation import hold_out
 from hvd_gossip.tasks.wikitext2 import wikitext2
@@ -22,6 +23,7 @@ from hvd_gossip.utils import spec_string
 __all__ = [
     "ACCURACY",
     "TASKS",
+    "BatchWeight",
     "DataSummary",
     "Images",
     "Metric",

@@ -27,7 +27,6 @@ __all__ = [
     "Task",
     "check_one_for_each",
     "correct",
-    "default_loss",
     "large_recipe",
     "logits_of",
     "numbered_classes",
@@ -149,6 +148,8 @@ large_recipe = partial(Recipe, precision="auto", evaluate="sample", checkpoint_g
 class Metric:
     """An evaluation metric, computed by applying `finish` to the mean of `per_sample` over the test set.
 
+    Samples whose labels are all ignored are left out.
+
     Attributes:
         name: the name used in logs and tables.
         per_sample: a function that maps outputs and targets to one float per sample, with shape [samples].
@@ -176,25 +177,14 @@ class Metric:
 
 
 def logits_of(outputs: Any) -> Any:
-    """Return the logits among a model's outputs, where transformers has them, or else the outputs themselves."""
-    return outputs.get("logits") if isinstance(outputs, Mapping) else getattr(outputs, "logits", outputs)
-
-
-def default_loss(outputs: Any, targets: Any) -> Tensor:
-    """Return the loss that a model has computed from a dict, or else the cross entropy of its logits."""
-    if isinstance(targets, Mapping):
-        own = outputs.get("loss") if isinstance(outputs, Mapping) else getattr(outputs, "loss", outputs)
-        own = own[0] if isinstance(own, tuple) else own
-        if isinstance(own, Tensor) and own.dim() == 0:
-            return own
-    logits = logits_of(outputs)
-    labels = labels_of(targets)
-    if not isinstance(logits, Tensor) or not isinstance(labels, Tensor):
-        raise SampleError(
-            "the default loss needs logits and a tensor of labels, or a model that returns its own loss for a dict. "
-            "Add the entry 'labels' to a dict, or give the Task a loss(outputs, targets)."
-        )
-    return F.cross_entropy(logits, labels)
+    """Return the entry or attribute `logits` of a model's outputs, the logits beside a loss, or else the outputs."""
+    if isinstance(outputs, Mapping):
+        return outputs.get("logits")
+    if type(outputs) is tuple and len(outputs) == 2 and all(isinstance(part, Tensor) for part in outputs):
+        smaller, larger = sorted(outputs, key=Tensor.dim)
+        if smaller.dim() < larger.dim() and smaller.dim() <= 1:
+            return larger
+    return getattr(outputs, "logits", outputs)
 
 
 def correct(outputs: Any, labels: Any) -> Tensor:
@@ -244,8 +234,11 @@ class Task:
         models: model constructors by name. The first is the default. Each model is called with a batch of inputs.
         source: where the data and the recipe come from.
         loss: a function that maps outputs and targets to the mean loss of the batch. If the batch is a dict, it takes
-            the place of the targets, and the default is the model's own loss.
-        metric: the evaluation metric. In a task file, the default is the loss unless the model is a classifier.
+            the place of the targets. In a task file, the default is the model's own loss, or else the cross entropy
+            of a classifier.
+        metric: the evaluation metric. In a task file, this can also be an object with the interface of torchmetrics,
+            or a dict of names to metrics, of which the first judges the run. The default is then the loss unless the
+            model is a classifier.
         target: the value of the metric that training should reach, or None.
         labels: int64 labels of shape [training samples], used to create non-IID shards. None for unlabeled data.
         augment: a function that takes a batch of training inputs and a generator and returns randomly augmented
@@ -264,6 +257,8 @@ class Task:
         test_batch_size: the batch size of evaluations (default: 128, or the recipe's batch size for dicts).
         batch_weight: counts the labels of a batch that are not ignored. In a task file, it follows from the arguments
             with which the loss calls `cross_entropy` or `nll_loss`.
+        test_loss: the loss in evaluations, or None for no test loss. By default, this is `loss` if it applies to the
+            outputs of the model in evaluation mode.
         files: checksums of the code in a task file and in the modules beside it that it imports. `load` sets them.
         optimizer: a function that takes the model and the peak learning rate, and returns an optimizer. It replaces
             the recipe's `optimizer` and `weight_decay`.
@@ -278,7 +273,7 @@ class Task:
     models: Mapping[str, Callable[[], nn.Module]]
     source: str
     loss: Callable[[Any, Any], Tensor] = F.cross_entropy
-    metric: Metric = ACCURACY
+    metric: Metric | Any = ACCURACY
     target: float | None = None
     labels: Tensor | None = None
     augment: Callable[[Any, torch.Generator], Any] | None = None
@@ -295,7 +290,8 @@ class Task:
     optimizer: Callable[[Any, float], Optimizer] | None = None
     scheduler: Callable[[Optimizer, int], LRScheduler] | None = None
     log: Callable[[dict[str, Any]], object] | None = None
-    batch_weight: BatchWeight = BatchWeight()
+    batch_weight: BatchWeight = field(default_factory=BatchWeight)
+    test_loss: Callable[[Any, Any], Tensor] | Literal["same"] | None = "same"
 
     @property
     def model(self) -> str:

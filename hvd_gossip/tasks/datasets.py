@@ -6,6 +6,7 @@ Every batch becomes a pair of inputs and targets. A dict is both, so its second 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
-from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks.base import SampleError, Samples
 from hvd_gossip.tasks.labels import LABELS
 from hvd_gossip.utils.batches import Arguments
 from hvd_gossip.utils.torch_internals import tree_flatten, tree_unflatten
@@ -21,6 +22,7 @@ from hvd_gossip.utils.torch_internals import tree_flatten, tree_unflatten
 __all__ = [
     "Augment",
     "Collate",
+    "ConvertedSamples",
     "augmented",
     "check_dataset",
     "fetch",
@@ -33,6 +35,25 @@ Augment = Callable[[Any, torch.Generator], Any]
 Collate = Callable[[Any], Any]
 FORMS = "a pair (input, target), a longer tuple that ends with the target, or a dict"
 ADVICE = "Use one shape for all samples, or give the Task a collate_fn that pads them."
+
+
+@dataclass(frozen=True)
+class ConvertedSamples:
+    """Samples whose batches get the form that a model needs.
+
+    Attributes:
+        samples: as the task file has made them.
+        convert: maps the inputs and the targets of a batch to new ones.
+    """
+
+    samples: Samples
+    convert: Callable[[Any, Any], tuple[Any, Any]]
+
+    def __len__(self) -> int:
+        return len(self.samples)
+
+    def __getitems__(self, indices: list[int]) -> tuple[Any, Any]:
+        return self.convert(*self.samples.__getitems__(indices))
 
 
 def check_dataset(dataset: Any) -> None:

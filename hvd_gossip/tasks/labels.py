@@ -38,6 +38,7 @@ class BatchWeight:
     Attributes:
         ignore_index: the label that counts for nothing.
         shift: the number of leading labels in each row that are not predicted, which is 1 in a causal language model.
+        classes: if this is given, labels that are negative or not below it count for nothing either.
 
     Example:
         >>> import torch
@@ -47,8 +48,15 @@ class BatchWeight:
 
     ignore_index: int = -100
     shift: int = 0
+    classes: int | None = None
+
+    def counts(self, labels: Tensor) -> Tensor:
+        """Return for each predicted label whether it counts."""
+        labels = labels[..., self.shift :]
+        counts = labels != self.ignore_index
+        return counts if self.classes is None else counts & (labels >= 0) & (labels < self.classes)
 
     def __call__(self, targets: Any, samples: int) -> Tensor | int:
         """Return the weight of a batch, given what its loss gets as targets. This does not wait for a GPU."""
         labels = integer_labels(targets)
-        return samples if labels is None else (labels[..., self.shift :] != self.ignore_index).sum()
+        return samples if labels is None else self.counts(labels).sum()

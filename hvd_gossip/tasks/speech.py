@@ -81,19 +81,21 @@ def frame_accuracy(labels: Tensor) -> Metric:
     Args:
         labels: of the test set, as in `Windows`.
     """
-    return accuracy_for(labels.split(CHUNK_WINDOWS), len(labels))
+    return accuracy_for(labels.split(CHUNK_WINDOWS))
 
 
 def frame_accuracy_of(samples: Samples) -> Metric:
     """Return `frame_accuracy` for other windows than those of the test set."""
     indices = range(len(samples))
     chunks = (list(indices[start : start + CHUNK_WINDOWS]) for start in indices[::CHUNK_WINDOWS])
-    return accuracy_for((samples.__getitems__(chunk)[1] for chunk in chunks), len(samples))
+    return accuracy_for(samples.__getitems__(chunk)[1] for chunk in chunks)
 
 
-def accuracy_for(chunks: Iterable[Tensor], windows: int) -> Metric:
+def accuracy_for(chunks: Iterable[Tensor]) -> Metric:
     """Return `frame_accuracy` for labels that come in chunks."""
-    frames = sum(int((labels != PADDING).sum()) for labels in chunks) / windows
+    counts = torch.cat([(labels != PADDING).sum(dim=1) for labels in chunks])
+    # An evaluation leaves out the windows without any label.
+    frames = int(counts.sum()) / max(1, int(counts.count_nonzero()))
     return Metric("accuracy", partial(correct_frames, frames=frames), unit="%", adapt=frame_accuracy_of)
 
 

@@ -7,7 +7,7 @@ import dataclasses
 import math
 import os
 import pickle
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from numbers import Real
 from pathlib import Path
@@ -19,21 +19,23 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
-from hvd_gossip.tasks.base import Metric, Recipe, SampleError, Task, default_loss
+from hvd_gossip.tasks.base import Recipe, SampleError, Task
 from hvd_gossip.tasks.datasets import (
     Augment,
     Collate,
+    ConvertedSamples,
     augmented,
     check_dataset,
     fetch,
     fetch_augmented,
     is_dict_batch,
-    targets_of,
 )
+from hvd_gossip.tasks.labels import BatchWeight
+from hvd_gossip.tasks.losses import explained_loss
+from hvd_gossip.tasks.metrics import as_metric
 from hvd_gossip.tasks.source_files import source_digests
 from hvd_gossip.tasks.user_module import explained, import_file
 from hvd_gossip.tasks.validation import SelectedSamples
-from hvd_gossip.utils.batches import count_samples
 from hvd_gossip.utils.seeding import seed_python
 
 __all__ = ["check_file", "load", "may_draw_numbers"]
@@ -59,7 +61,9 @@ def load(name: str, folder: str | None = None) -> Task:
     with explained(f"task {name}"):
         check_kinds(task)
         task = with_plain_values(task)
-    task = dataclasses.replace(task, loss=default_loss if task.loss is F.cross_entropy else task.loss)
+    # The default depends on the model, and is chosen with it.
+    if task.loss is not F.cross_entropy:
+        task = dataclasses.replace(task, loss=partial(explained_loss, name, task.loss))
     parts = [part for part in SETS if getattr(task, part) is not None or part in ("train", "test")]
     for part in parts:
         with explained(f"task {name}, {SETS[part]}"):
@@ -68,13 +72,13 @@ def load(name: str, folder: str | None = None) -> Task:
     for part in parts:
         title = f"task {name}, {SETS[part]}"
         sets[part] = UserSamples(Origin(path, folder, part), title, (getattr(task, part), task.collate_fn))
-        targets = check_first_batch(sets[part], title)
+        _, targets = sets[part].__getitems__(first_indices(sets[part]))
         if part == "test" and is_dict_batch(targets) and task.test_batch_size is None:
             # The logits of a language model for 128 sequences would fill a GPU.
             task = dataclasses.replace(task, test_batch_size=task.recipe.batch_size)
     if task.augment is not None and task.recipe.seed_batches and not can_pickle(task.augment):
         task = dataclasses.replace(task, augment=UserAugment(Origin(path, folder, "augment"), task.augment))
-    return dataclasses.replace(task, loss=partial(explained_loss, name, task.loss), files=files, **sets)
+    return dataclasses.replace(task, files=files, **sets)
 
 
 def first_indices(dataset: Any) -> list[int]:
@@ -82,29 +86,11 @@ def first_indices(dataset: Any) -> list[int]:
     return list(range(min(3, len(dataset))))
 
 
-def check_first_batch(samples: UserSamples, title: str) -> Any:
-    """Read the first samples, and return the targets of their batch."""
-    indices = first_indices(samples)
-    inputs, targets = samples.__getitems__(indices)
-    if not isinstance(targets, Tensor) and (count := count_samples(targets_of(inputs, targets))) != len(indices):
-        raise SampleError(
-            f"{title}: a batch of {len(indices)} samples seems to hold {count}. Its labels, or else the first of its "
-            "targets or entries, must be a tensor or a list with one row per sample."
-        )
-    return targets
-
-
 def may_draw_numbers(samples: Any) -> bool:
     """Return whether reading samples runs the user's code, which may draw random numbers."""
-    while isinstance(samples, SelectedSamples):
+    while isinstance(samples, SelectedSamples | ConvertedSamples):
         samples = samples.samples
     return isinstance(samples, UserSamples) and not samples.is_in_tensors
-
-
-def explained_loss(name: str, loss: Callable[[Any, Any], Tensor], outputs: Any, targets: Any) -> Tensor:
-    """Return the loss of a task file, which is where a wrong label shows."""
-    with explained(f"the loss function of task {name} failed"):
-        return loss(outputs, targets)
 
 
 @contextlib.contextmanager
@@ -133,19 +119,22 @@ def call_file(name: str, path: Path, folder: str | None) -> Task:
 
 
 def check_kinds(task: Task) -> None:
-    """Check that models, metric and recipe are what a `Task` holds."""
+    """Check that models and recipe are what a `Task` holds."""
     models = list(task.models.values()) if isinstance(task.models, Mapping) else []
     if not models or any(isinstance(model, nn.Module) or not callable(model) for model in models):
         raise SampleError("models must map names to functions that build a model: {'linear': lambda: nn.Linear(1, 1)}")
-    for name, kind in (("metric", Metric), ("recipe", Recipe)):
-        if not isinstance(value := getattr(task, name), kind):
-            raise SampleError(f"{name} must be an hvd_gossip.tasks.{kind.__name__}, but got {type(value).__name__}.")
+    if not isinstance(task.recipe, Recipe):
+        raise SampleError(f"recipe must be an hvd_gossip.tasks.Recipe, but got {type(task.recipe).__name__}.")
     for name in ("epochs", "batch_size", "accumulation"):
         if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
             raise SampleError(f"recipe.{name} must be a positive integer, but got {value!r}.")
     for name in ("collate_fn", "optimizer", "scheduler", "log"):
         if (value := getattr(task, name)) is not None and not callable(value):
             raise SampleError(f"{name} must be a function or None, but got {type(value).__name__}.")
+    if not isinstance(task.batch_weight, BatchWeight):
+        raise SampleError(f"batch_weight must be an hvd_gossip.tasks.BatchWeight, but got {task.batch_weight!r}.")
+    if not callable(task.test_loss) and task.test_loss not in (None, "same"):
+        raise SampleError(f"test_loss must be a function or None, but got {task.test_loss!r}.")
     if (size := task.test_batch_size) is not None and (not isinstance(size, int) or size < 1):
         raise SampleError(f"test_batch_size must be a positive integer or None, but got {size!r}.")
     check_settings(task.recipe)
@@ -192,6 +181,7 @@ def with_plain_values(task: Task) -> Task:
         task,
         name=str(task.name),
         source=str(task.source),
+        metric=as_metric(task.metric),
         target=None if task.target is None else float(task.target),
         recipe=dataclasses.replace(task.recipe, **numbers),
         labels=numbered(task.labels),

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hvd_gossip.tasks.base import Samples, Task, check_one_for_each, take_rows
 from hvd_gossip.tasks.datasets import Augment, fetch, fetch_augmented
+from hvd_gossip.tasks.metrics import adapted
 
 __all__ = ["SelectedSamples", "choose_validation", "fixed_subset", "hold_out", "take_part"]
 
@@ -69,8 +70,7 @@ def hold_out(task: Task, part: float, seed: int) -> Task:
 
 def evaluated_on(task: Task, test: Samples) -> Task:
     """Return the task with other samples as its test set."""
-    metric = task.metric if task.metric.adapt is None else task.metric.adapt(test)
-    return dataclasses.replace(task, test=test, metric=metric)
+    return dataclasses.replace(task, test=test, metric=adapted(task.metric, test))
 
 
 def take_part(task: Task, fraction: float) -> Task:

@@ -17,7 +17,7 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration, setup
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.computation import Computation
-from hvd_gossip.train.backends.evaluation import Evaluator, means
+from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.loading import BatchReader, Loader, loader_options
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.stored_mean import StoredMean, read_mean
@@ -125,13 +125,13 @@ def evaluate(
     shards = Shards(parts, loader, device, replicas, range(replicas))
     shards.set_random_states(mean.augmentation)
     evaluator = Evaluator(parts, loader, shards, computation, device)
-    sums = evaluator.merge(model, position.epoch, StopCheck(SingleProcess()))
+    scores = evaluator.merge(model, position.epoch, StopCheck(SingleProcess()))
     if mean.attributes:
         warn_of_lost_state(parts, model, device)
     records = log.read(Path(config.run or "") / "metrics.jsonl")[position.epoch - 1 : position.epoch]
     last = records[0] if records and not position.step else {}
     metric = parts.task.metric
-    record = merged_entries(metric, position.epoch, last, *means(parts.task, sums.tolist()), int(sums[2]))
+    record = merged_entries(metric, position.epoch, last, scores)
     return portable_state(model.state_dict()), record, describe_score(record, metric)
 
 

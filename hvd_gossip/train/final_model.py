@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.train.backends.base import Backend
-from hvd_gossip.train.backends.evaluation import means
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import from_first
@@ -42,7 +41,7 @@ def write_final_model(backend: Backend, config: TrainConfig, check: StopCheck) -
     is_saved = False
     # Only process 0 gets the model, and it may die before it has saved it.
     while not is_saved:
-        state, sums = backend.merge(config.epochs, check)
-        record = merged_entries(metric, config.epochs, before, *means(backend.task, sums.tolist()), int(sums[2]))
+        state, scores = backend.merge(config.epochs, check)
+        record = merged_entries(metric, config.epochs, before, scores)
         is_saved = any(group.allgather(group.run_collectively(save)))
     return record

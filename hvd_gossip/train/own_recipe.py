@@ -181,7 +181,11 @@ class OwnScheduler:
         self._write(self._peaks)
         self._scheduler: Any = scheduler_of(config, task, optimizer, steps)
         self.follows_scores = isinstance(self._scheduler, ReduceLROnPlateau)
-        if isinstance(self._scheduler, ReduceLROnPlateau) and self._scheduler.mode == "max" and not self._higher_is_better:
+        if (
+            isinstance(self._scheduler, ReduceLROnPlateau)
+            and self._scheduler.mode == "max"
+            and not self._higher_is_better
+        ):
             raise ValueError(f'task {config.task}: its scheduler has mode="max", but a lower metric is better.')
         # PyTorch would warn if a scheduler steps before its optimizer, as it does when it catches up.
         mark_step_as_called(optimizer)

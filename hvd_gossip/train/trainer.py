@@ -117,6 +117,8 @@ class Trainer:
         config = parts.config
         assert config.run is not None and config.epochs is not None and config.n is not None
         self.config, self.task, self.backend, self.group = config, backend.task, backend, backend.group
+        # Checksums are those of the samples as they are loaded, before their batches are fitted to the model.
+        self._loaded_task = parts.task
         self.folder, self.epochs, self.steps = Path(config.run), config.epochs, backend.steps_per_epoch
         steps, count = self.steps * self.epochs, lambda: backend.replicas
         if self.group.rank == 0:
@@ -432,7 +434,7 @@ class Trainer:
             # The part after a finished run is refused before it has a folder.
             origin = Path(self.config.init_from).expanduser()
             if initial_model.newest(origin)[0].epoch >= self.epochs:
-                check_finished(origin, self.task, loaded_files(self.config.extension))
+                check_finished(origin, self._loaded_task, loaded_files(self.config.extension))
         self._recorder.claim()
         self._recorder.say(f"training on {self.backend.device_text}")
         self._describe_computation()
@@ -460,9 +462,9 @@ class Trainer:
         """Compare code and data with those of the run that has trained the epochs that are done, and record them."""
         extension = loaded_files(self.config.extension)
         if origin and done >= self.epochs:
-            from_first(self.group, lambda: check_finished(origin, self.task, extension))
+            from_first(self.group, lambda: check_finished(origin, self._loaded_task, extension))
         if origin != self.folder or done < self.epochs:
-            from_first(self.group, lambda: record_checksums(self.folder, self.task, extension, origin, done))
+            from_first(self.group, lambda: record_checksums(self.folder, self._loaded_task, extension, origin, done))
 
     def _describe_computation(self) -> None:
         """Print what the options mean on this machine. The logs of an experiment's runs need this line too."""

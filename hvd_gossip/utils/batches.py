@@ -10,17 +10,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.utils.torch_internals import tree_leaves, tree_map
+from hvd_gossip.utils.torch_internals import tree_leaves, tree_map, uncompiled
 
 __all__ = [
     "LABEL_NAMES",
     "Arguments",
     "call_model",
     "copy_batch",
-    "count_samples",
     "keywords_for",
     "map_tensors",
     "on_device",
+    "signature_of",
     "tensors_of",
 ]
 
@@ -56,7 +56,7 @@ def keywords_for(model: nn.Module, inputs: Mapping[Any, Any]) -> dict[str, Any]:
         >>> keywords_for(nn.Identity(), {"input": 1, "text": "one"}), keywords_for(nn.Identity(), {"x": 1})
         ({'input': 1}, {})
     """
-    names, required, takes_all = parameters_of(getattr(type(model), "forward", None))
+    names, required, takes_all = signature_of(model)
     keywords = dict(inputs)
     for name in LABEL_NAMES:
         if name in keywords and name not in names and "labels" in names and "labels" not in keywords:
@@ -66,18 +66,23 @@ def keywords_for(model: nn.Module, inputs: Mapping[Any, Any]) -> dict[str, Any]:
     return {name: value for name, value in keywords.items() if takes_all or name in names}
 
 
+def signature_of(model: nn.Module) -> tuple[list[str], set[str], bool]:
+    """Return the names that the `forward` of a model takes, those that it needs, and whether it takes any other."""
+    return parameters_of(getattr(type(uncompiled(model)), "forward", None))
+
+
 @lru_cache
-def parameters_of(forward: Any) -> tuple[set[str], set[str], bool]:
-    """Return the names that the `forward` of a class takes, those that it needs, and whether it takes any other."""
+def parameters_of(forward: Any) -> tuple[list[str], set[str], bool]:
+    """Return `signature_of` for the `forward` of a class."""
     try:
         _, *parameters = inspect.signature(forward).parameters.values()
     except (TypeError, ValueError):
         # TorchScript has no signature.
-        return set(), set(), True
+        return [], set(), True
     named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-    # Wrappers such as torch.compile's get their `forward` when they are created.
+    # Some wrappers get their `forward` when they are created.
     takes_all = forward is nn.Module.forward or any(p.kind is p.VAR_KEYWORD for p in parameters)
-    return {p.name for p in named}, {p.name for p in named if p.default is p.empty}, takes_all
+    return [p.name for p in named], {p.name for p in named if p.default is p.empty}, takes_all
 
 
 def is_movable(value: Any) -> bool:
@@ -105,19 +110,3 @@ def copy_batch(batch: Any) -> Any:
 def tensors_of(batch: Any) -> list[Tensor]:
     """Return the tensors in a batch."""
     return [leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor)]
-
-
-def count_samples(targets: Any) -> int:
-    """Return the number of samples in a batch: the length of its labels, or else of its first tensor or list.
-
-    Example:
-        >>> count_samples({"scale": 2.0, "x": torch.zeros(3, 5)}), count_samples([{"boxes": torch.zeros(7, 4)}])
-        (3, 1)
-    """
-    if isinstance(targets, Tensor):
-        return targets.size(0) if targets.dim() else 0
-    if isinstance(targets, Mapping):
-        return count_samples((targets.get("labels"), *targets.values()))
-    if isinstance(targets, tuple):
-        return next(filter(None, map(count_samples, targets)), 0)
-    return len(targets) if isinstance(targets, list) else 0

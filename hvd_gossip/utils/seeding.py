@@ -34,14 +34,18 @@ class Seeds(NamedTuple):
     Attributes:
         seed: that of the run, or None to leave the generators alone.
         with_torch: whether PyTorch's generator is seeded too.
+        device: where the code runs. The generator of a GPU is seeded together with that of the CPU.
     """
 
     seed: int | None = None
     with_torch: bool = True
+    device: torch.device | None = None
 
     def use(self, *numbers: int) -> AbstractContextManager[None]:
         """Return the context of the call that these numbers identify."""
-        return nullcontext() if self.seed is None else seeded(combine(self.seed, *numbers), self.with_torch)
+        if self.seed is None:
+            return nullcontext()
+        return seeded(combine(self.seed, *numbers), self.with_torch, device=self.device)
 
 
 def combine(*numbers: int) -> int:
@@ -56,13 +60,19 @@ def seed_python(seed: int) -> None:
 
 
 @contextmanager
-def seeded(seed: int, with_torch: bool = True, for_numpy: np.random.BitGenerator | None = None) -> Iterator[None]:
+def seeded(
+    seed: int,
+    with_torch: bool = True,
+    for_numpy: np.random.BitGenerator | None = None,
+    device: torch.device | None = None,
+) -> Iterator[None]:
     """Seed the global generators inside, and restore them afterwards.
 
     Args:
         seed: a number below 2**32.
         with_torch: whether this includes PyTorch's generator for the CPU.
         for_numpy: the generator that NumPy uses inside (default: one of NumPy's usual kind).
+        device: a GPU whose generator `with_torch` includes too.
     """
     torch_state = torch.get_rng_state()
     python_state = random.getstate()
@@ -76,13 +86,26 @@ def seeded(seed: int, with_torch: bool = True, for_numpy: np.random.BitGenerator
     if with_torch:
         torch.default_generator.manual_seed(seed)
     try:
-        yield
+        with seeded_gpu(seed, device) if with_torch and device and device.type == "cuda" else nullcontext():
+            yield
     finally:
         if with_torch:
             torch.set_rng_state(torch_state)
         random.setstate(python_state)
         numpy_random.set_bit_generator(outer)
         _spare_generators.append(inner)
+
+
+@contextmanager
+def seeded_gpu(seed: int, device: torch.device) -> Iterator[None]:
+    """Seed the generator of one GPU inside, and restore it afterwards."""
+    state = torch.cuda.get_rng_state(device)
+    with torch.cuda.device(device):
+        torch.cuda.manual_seed(seed)
+    try:
+        yield
+    finally:
+        torch.cuda.set_rng_state(state, device)
 
 
 def are_python_generators_unused(seed: int) -> bool:

@@ -98,6 +98,7 @@ __all__ = [
     "tree_leaves",
     "tree_map",
     "tree_unflatten",
+    "uncompiled",
     "unfinished_collectives",
     "version_of",
     "wrap_checkpoint_loads",
@@ -662,3 +663,9 @@ def start_batch(group: Any, device: torch.device) -> None:
 def end_batch(group: Any, device: torch.device) -> Any:
     """Start the collected messages, and return one `Work` for all of them."""
     return group._end_coalescing(device)
+
+
+def uncompiled(model: torch.nn.Module) -> torch.nn.Module:
+    """Return the module that `torch.compile` has wrapped, or any other module itself."""
+    inner: torch.nn.Module = vars(model).get("_modules", {}).get("_orig_mod", model)
+    return inner

@@ -20,7 +20,7 @@ from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
 from hvd_gossip.sim.event_simulator import EventSimulator
-from hvd_gossip.train.backends.evaluation import means, totals
+from hvd_gossip.train.backends.evaluation import evaluate
 from hvd_gossip.utils import spec_string
 
 Batches = list[Iterator[tuple[Tensor, Tensor]]]
@@ -45,7 +45,8 @@ def simulate(config: BenchConfig, hosts: int, mbit: float) -> tuple[float, float
         else:
             train_synchronously(config, sim, workload.lr, batches)
         model = sim.stack.averaged()
-    return means(workload.task, totals(model, workload.task, torch.device("cpu")).tolist())
+    scores = evaluate(model, workload.task, torch.device("cpu")).compute()
+    return scores.loss, scores.score
 
 
 def set_rate(optimizer: torch.optim.Optimizer, peak: float, progress: float) -> None:

@@ -253,6 +253,7 @@ class Cuda:
             "is_current_stream_capturing": lambda: self.is_capturing,
             "get_rng_state": lambda device="cuda": torch.get_rng_state(),
             "set_rng_state": lambda state, device="cuda": torch.set_rng_state(state),
+            "manual_seed": torch.default_generator.manual_seed,
             "manual_seed_all": lambda seed: None,
         }
 

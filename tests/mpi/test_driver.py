@@ -92,7 +92,7 @@ def test_an_overflow_lowers_the_scale_of_those_who_share_the_gradient(here, conf
 def test_a_signal_to_one_rank_stops_the_evaluation_of_all(here, train, folder, monkeypatch, method, batch):
     asynchronous = {"algorithm": "adpsgd", "graph": "ring", "data__sharding": "dynamic"}
     options = (METHODS | ROUNDED).get(method, asynchronous) | {"precision": "fp16", "evaluate": "all"}
-    totals = evaluation.batch_totals
+    add_batch = evaluation.add_batch
     calls = []
 
     def signaling(*arguments):
@@ -100,10 +100,10 @@ def test_a_signal_to_one_rank_stops_the_evaluation_of_all(here, train, folder, m
         if here.rank == 0 and len(calls) == range(6)[batch]:
             signal.raise_signal(signal.SIGUSR1)
         calls.append(None)
-        return totals(*arguments)
+        return add_batch(*arguments)
 
     with monkeypatch.context() as patch, pytest.raises(SystemExit, match="75"):
-        patch.setattr(evaluation, "batch_totals", signaling)
+        patch.setattr(evaluation, "add_batch", signaling)
         # On many ranks, the part of rank 0 would end with the batch of the signal.
         patch.setattr(evaluation, "test_batches", lambda *_: [[0]] * 5)
         train("run", **options)

@@ -19,6 +19,10 @@ ZOO = [
     "Scripted+Resized+norm",
     "two inputs",
     "packed",
+    "wrapped loss",
+    "detector",
+    "one row",
+    "bfloat16",
     "timm",
     "gpt2",
     "bert",
@@ -38,8 +42,11 @@ def skip_without_libraries(name):
 
 def losses(folder):
     records = log.read(folder / "metrics.jsonl")
+    name = "loss" if "loss" in records[0] else records[0]["metric"]
     return [
-        x for r in records for x in (r["loss"], r["consensus_distance"], *r["train_loss_replicas"], *r["loss_replicas"])
+        x
+        for r in records
+        for x in (r[name], r["consensus_distance"], *r["train_loss_replicas"], *r[f"{name}_replicas"])
     ]
 
 

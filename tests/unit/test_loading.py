@@ -157,7 +157,9 @@ def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, c
     read = []
     scored = []
     before_each_call(monkeypatch, BatchReader, "read", lambda _, key: read.extend(key.indices * (key.epoch is None)))
-    before_each_call(monkeypatch, evaluation, "batch_totals", lambda *arguments: scored.extend(arguments[2].tolist()))
+    before_each_call(
+        monkeypatch, evaluation, "add_batch", lambda *arguments: scored.extend(arguments[2].targets.tolist())
+    )
     [record] = simulate("sampled", *options)
     assert (len(read), len(scored)) == (600 + each, 600 + n * each)
     assert set(scored[: n * each]) == set(range(10))
@@ -173,9 +175,7 @@ def test_a_signal_ends_an_evaluation_which_the_resumed_run_repeats(monkeypatch, 
     options = [f"--data.folder={write_cifar('.', test=300)}", "--data.batch_size=8", f"--algorithm={algorithm}"]
     calls = []
     with monkeypatch.context() as patch, pytest.raises(SystemExit, match="75"):
-        before_each_call(
-            patch, evaluation, "batch_totals", lambda *_: calls.append(signal.raise_signal(signal.SIGTERM))
-        )
+        before_each_call(patch, evaluation, "add_batch", lambda *_: calls.append(signal.raise_signal(signal.SIGTERM)))
         simulate("run", *options)
     assert len(calls) == 1 and saved("run") == [(0, 3)]
     assert simulate("run", *options) == simulate("whole", *options)

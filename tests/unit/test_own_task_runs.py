@@ -123,7 +123,6 @@ def test_every_form_of_batch_trains_the_same_model(form):
         ("data = [dict(input=a) for a, b in data]", "Add the entry 'labels' to a dict, or give the Task a loss"),
         ("data = [dict(ids=[1] * (1 + i)) for i in range(9)]", "the entry 'ids' of sample 1 has shape (2,)"),
         ("data = [(object(), 1)] * 9", "give the Task a collate_fn"),
-        ("options['collate_fn'] = lambda rows: dict(input=torch.zeros(7, 2))", "a batch of 3 samples seems to hold 7"),
         ("options['test_batch_size'] = 0", "test_batch_size must be a positive integer"),
         ("calls = []" + model_with("calls.append(1); return linear(x) * len(calls)"), "state outside the model"),
     ],

@@ -7,7 +7,8 @@ from torch import nn
 from hvd_gossip.sim import Stack
 from hvd_gossip.tasks import Metric, Task
 from hvd_gossip.tasks.base import ACCURACY, LabeledSamples
-from hvd_gossip.train.backends.evaluation import chunk_length, stacked_totals, totals
+from hvd_gossip.train.backends.evaluation import chunk_length, evaluate, stacked_totals
+from hvd_gossip.train.backends.totals import LoadedBatch
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.process_group import SingleProcess
 
@@ -21,12 +22,12 @@ def test_each_replica_has_its_own_result(n, metric):
     samples, cpu = LabeledSamples(torch.randn(150, 4), torch.randint(3, (150,))), torch.device("cpu")
     task, stack = Task("points", samples, samples, {}, "drawn", metric=metric), Stack(nn.Linear(4, 3), n)
     stack.buffers[0].normal_()
-    batches = zip(samples.inputs.split(128), samples.labels.split(128), strict=True)
-    found = stacked_totals(stack, task, batches, StopCheck(SingleProcess()))
-    alone = torch.stack([totals(stack.replica(index), task, cpu) for index in range(n)])
+    batches = [LoadedBatch(*samples.__getitems__(part), part) for part in (list(range(128)), list(range(128, 150)))]
+    found = torch.stack([own.sums for own in stacked_totals(stack, task, batches, StopCheck(SingleProcess()))])
+    alone = torch.stack([evaluate(stack.replica(index), task, cpu).sums for index in range(n)])
     torch.testing.assert_close(found, alone, rtol=1e-6, atol=0)
 
 
 def test_large_activations_keep_chunks_small():
-    small, large = (chunk_length(Stack(nn.Conv1d(1, width, 1), 2), torch.zeros(128, 1, 99)) for width in (1, 64))
+    small, large = (chunk_length(Stack(nn.Conv1d(1, width, 1), 2), torch.zeros(128, 1, 99), 128) for width in (1, 64))
     assert small > large == 8

@@ -532,3 +532,8 @@ def test_a_private_group_has_the_collectives_of_a_node():
     internals.allgather_vector(group, results[1], values).wait()
     group.reduce_scatter([results[2]], [[values]]).wait()
     assert (results == values).all()
+
+
+def test_a_compiled_module_gives_the_one_that_it_wraps():
+    model = torch.nn.Linear(1, 1)
+    assert internals.uncompiled(torch.compile(model)) is model is internals.uncompiled(model)

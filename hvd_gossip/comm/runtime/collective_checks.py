@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI, stall
+from hvd_gossip.comm.runtime import mpi as MPI, stall, tree
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
 
@@ -153,6 +153,10 @@ class CollectiveChecks:
     def gather(self, value: Any, root: int = 0) -> list[Any] | None:
         """Return the values of all ranks on rank `root`, by rank, and None elsewhere."""
         return self.attempt(lambda: self._arrive().gather(value, root=root))
+
+    def reduce(self, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
+        """Return on rank 0 the values of all ranks, combined pairwise in their order, and None elsewhere."""
+        return self.attempt(lambda: tree.reduce(MPI.with_large_objects(self._arrive()), value, combine))
 
     def bcast(self, value: Any, root: int = 0) -> Any:
         """Return the value of rank `root` on every rank. It may be larger than MPI's limit of 2 GiB per call."""

@@ -10,10 +10,11 @@ from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-__all__ = ["children_of", "decide", "neighbors_of", "parents_of", "ready_neighbors"]
+__all__ = ["children_of", "decide", "neighbors_of", "parents_of", "ready_neighbors", "reduce"]
 
 T = TypeVar("T")
 GATHER_TAG = NOTICE_TAG - 2
+REDUCE_TAG = NOTICE_TAG - 3
 
 
 def parents_of(rank: int) -> list[int]:
@@ -61,3 +62,20 @@ def decide(comm: Intracomm, value: Any, choose: Callable[[list[Any]], T]) -> T:
     for parent in parents_of(rank):
         comm.send(values, parent, GATHER_TAG)
     return comm.bcast(None if rank else choose([values[other] for other in range(size)]))
+
+
+def reduce(comm: Intracomm, value: T, combine: Callable[[T, T], T]) -> T | None:
+    """Return on rank 0 the values of all ranks, combined in their order. No rank holds more than two at a time.
+
+    The `reduce` of mpi4py uses a communicator of its own, which the death of a rank would not revoke.
+    """
+    rank = comm.Get_rank()
+    distance = 1
+    while distance < comm.Get_size():
+        if rank & distance:
+            comm.send(value, rank - distance, REDUCE_TAG)
+            return None
+        if rank + distance < comm.Get_size():
+            value = combine(value, comm.recv(source=rank + distance, tag=REDUCE_TAG))
+        distance *= 2
+    return value

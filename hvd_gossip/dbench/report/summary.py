@@ -50,6 +50,7 @@ def run_rows(data: ReportData) -> Rows:
 def run_row(implementation: str | None, run: Run, target: float) -> dict[str, object]:
     """Return the final numbers of one run."""
     last = run.records[-1]
+    has_loss = "loss" in last or run.diverged
     return {
         "implementation": implementation,
         "n": run.config["n"],
@@ -61,7 +62,7 @@ def run_row(implementation: str | None, run: Run, target: float) -> dict[str, ob
         "epochs": len(run.records),
         "steps": last["step"],
         **{f"{run.metric_title}, {model}": run.final_metric(suffix) for model, suffix in MODELS.items()},
-        "test loss": -validation_score(last, run.info["task"]["metric"], "loss"),
+        "test loss": -validation_score(last, run.info["task"]["metric"], "loss") if has_loss else math.nan,
         "training loss": last["train_loss"],
         "consensus distance": last["consensus_distance"],
         "gini": gini(run),

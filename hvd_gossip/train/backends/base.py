@@ -34,7 +34,7 @@ from hvd_gossip.train.interruptions import Request, StopCheck, StoppedError
 from hvd_gossip.train.norms import NormRecorder
 from hvd_gossip.train.options import OWN
 from hvd_gossip.train.process_group import ProcessGroup
-from hvd_gossip.train.records.entries import Evaluation
+from hvd_gossip.train.records.entries import Evaluation, Scores
 from hvd_gossip.train.records.merged import portable_state
 from hvd_gossip.train.setup import Setup, count_steps
 
@@ -192,8 +192,8 @@ class Backend(ABC):
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
 
     @abstractmethod
-    def _merged(self, epoch: int, check: StopCheck) -> AbstractContextManager[Tensor]:
-        """Let the model be the mean of all replicas inside, with BatchNorm recalibrated, and give its totals."""
+    def _merged(self, epoch: int, check: StopCheck) -> AbstractContextManager[Scores]:
+        """Let the model be the mean of all replicas inside, with BatchNorm recalibrated, and give its scores."""
 
     @abstractmethod
     def _has_changed_attributes(self) -> bool:
@@ -317,15 +317,15 @@ class Backend(ABC):
         self._died, self._replacements = [], []
         return {name: entries for name, entries in events.items() if entries}
 
-    def merge(self, epoch: int, check: StopCheck) -> tuple[dict[str, Any], Tensor]:
-        """Return the `state_dict` of the mean of all replicas on process 0, and its totals; all processes call it."""
+    def merge(self, epoch: int, check: StopCheck) -> tuple[dict[str, Any], Scores]:
+        """Return the `state_dict` of the mean of all replicas on process 0, and its scores; all processes call it."""
         has_attributes = self._has_changed_attributes()
-        with self._merged(epoch, check) as sums:
+        with self._merged(epoch, check) as scores:
             if self.group.rank:
-                return {}, sums
+                return {}, scores
             if has_attributes:
                 warn_of_lost_state(self._setup, self.model, self._device)
-            return portable_state(self.model.state_dict()), sums
+            return portable_state(self.model.state_dict()), scores
 
     def check_state(self, state_dict: dict[str, Any]) -> None:  # noqa: B027
         """Raise a ValueError if a state is not of this model. This waits for no other process."""

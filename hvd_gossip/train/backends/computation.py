@@ -16,8 +16,9 @@ from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.loading import in_format
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, on_device
+from hvd_gossip.utils.batches import call_model, copy_batch, on_device, tensors_of
 from hvd_gossip.utils.model_state import preserved
+from hvd_gossip.utils.seeding import seeded
 
 __all__ = [
     "AUTOCAST_DTYPES",
@@ -90,6 +91,19 @@ def store_channels_last(model: nn.Module, is_enabled: bool = True) -> nn.Module:
     return model
 
 
+def lengths_of(batch: Any) -> list[int]:
+    """Return the first dimension of each tensor in a batch, from the last tensor to the first."""
+    return [tensor.size(0) if tensor.dim() else 0 for tensor in reversed(tensors_of(batch))]
+
+
+def find_row_per_sample(task: Task) -> int | None:
+    """Return which of `lengths_of` is the number of samples in batches of two sizes. Packed batches have none."""
+    with seeded(0):
+        two, three = (lengths_of(task.train.__getitems__([0] * size)) for size in (2, 3))
+    pairs = list(zip(two, three, strict=False))
+    return pairs.index((2, 3)) if len(two) == len(three) and (2, 3) in pairs else None
+
+
 class Computation:
     """Applies the options of a run to its model.
 
@@ -117,6 +131,7 @@ class Computation:
         self._model = model
         self._device = device
         self._compiled: Callable[..., Any] | None = None
+        self._counted: int | None = None
         has_full_batches = config.data.batch_size * config.n <= len(setup.task.train)
         # A second compilation for the last batch of an epoch would take longer than it could ever save.
         self._compiled_size = config.data.batch_size if has_full_batches and config.data.sharding != "balanced" else 0
@@ -132,6 +147,7 @@ class Computation:
             with refused("torch.compile fails on this machine", "--compile false"):
                 torch.compile(lambda x: x + 1)(torch.zeros(2, device=device))
             self._compiled = torch.compile(model.forward)
+            self._counted = find_row_per_sample(setup.task)
 
     def __str__(self) -> str:
         settings = {self.precision: True, "channels_last": self.channels_last, "torch.compile": self._compiled}
@@ -152,10 +168,16 @@ class Computation:
         """Return the loss of a training batch. `call` is the model, or calls it with the tensors of a replica."""
         if self.channels_last:
             inputs = in_format(inputs, torch.channels_last)
-        is_compiled = self._compiled and self._compiled_size in (0, count_samples(targets_of(inputs, targets)))
+        is_compiled = self._compiled and not self._is_short(inputs, targets)
         forward = self._compiled_forward() if is_compiled else contextlib.nullcontext()
         with autocast(self._device, self.precision), forward:
             return batch_loss(self._task, self._model, call, inputs, targets)
+
+    def _is_short(self, inputs: Any, targets: Any) -> bool:
+        """Return whether a batch has another size than the one for which the model is compiled."""
+        if self._counted is None or not self._compiled_size:
+            return False
+        return lengths_of((inputs, targets))[self._counted :][:1] != [self._compiled_size]
 
     def plain_loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
         """Return the loss without autocast and compilation, for probes, which measure small differences."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+import dataclasses
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
@@ -14,32 +15,34 @@ from torch.func import vmap
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.sim import Stack
 from hvd_gossip.sim.stack import recurrent_module
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.datasets import targets_of
+from hvd_gossip.tasks.metrics import first_only
 from hvd_gossip.tasks.validation import SelectedSamples, evaluated_on, fixed_subset
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.train.backends.computation import AUTOCAST_DTYPES, Computation, autocast
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.shards import Shards
+from hvd_gossip.train.backends.totals import LoadedBatch, Totals, batch_totals, can_be_divided, count_sums
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.records.entries import Evaluation
+from hvd_gossip.train.records.entries import Evaluation, Scores
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.batches import call_model, copy_batch, count_samples, map_tensors, on_device, tensors_of
+from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, on_device, tensors_of
 from hvd_gossip.utils.model_state import preserved
-from hvd_gossip.utils.seeding import Purpose
+from hvd_gossip.utils.seeding import Purpose, Seeds
 
-__all__ = ["Evaluator", "batch_totals", "count_replica_samples", "means", "test_batches", "totals"]
+__all__ = ["Evaluator", "count_replica_samples", "evaluate", "is_close", "read_batch", "test_batches", "totals"]
 
 BATCH_SIZE = 128
 CHUNK_SAMPLES = 1024
 """Replicas are evaluated together until they have so many samples."""
 CHUNK_NUMBERS = 1 << 22
 """More of them are, until their modules have returned so many numbers."""
+UNSEEDED = Seeds()
 
 
 def test_batches(task: Task, size: int = 1, rank: int = 0) -> Iterable[list[int]]:
@@ -47,7 +50,10 @@ def test_batches(task: Task, size: int = 1, rank: int = 0) -> Iterable[list[int]
     count = len(task.test)
     length = task.test_batch_size or BATCH_SIZE
     # Whole batches are dealt: a loss with weights of classes depends on which samples share a batch.
-    starts = range(0, count, length)[rank::size]
+    starts = range(0, count, length)
+    parts = size if can_be_divided(task) else 1
+    # The parts follow each other, so that merged states have the order of the test set. The first is never empty.
+    starts = starts[-(-len(starts) * rank // parts) : -(-len(starts) * (rank + 1) // parts)]
     return (list(range(start, min(start + length, count))) for start in starts)
 
 
@@ -58,24 +64,44 @@ def count_replica_samples(config: TrainConfig, task: Task) -> int:
     return min(count, max(BATCH_SIZE, count // config.n)) if config.evaluate == "sample" else count
 
 
-def totals(model: nn.Module, task: Task, device: torch.device, size: int = 1, rank: int = 0) -> Tensor:
-    """Return sums of loss and metric over the test set, or a process's part of it, and the samples; float64 `[3]`."""
-    batches = map(task.test.__getitems__, test_batches(task, size, rank))
-    return model_totals(model, task, (on_device(batch, device) for batch in batches))
+def evaluate(model: nn.Module, task: Task, device: torch.device, size: int = 1, rank: int = 0) -> Totals:
+    """Evaluate a model on the test set, or on a process's part of it, without a loader."""
+    parts = test_batches(task, size, rank)
+    return model_totals(model, task, (read_batch(task, indices, device) for indices in parts))
+
+
+def read_batch(task: Task, indices: list[int], device: torch.device) -> LoadedBatch:
+    """Return some test samples on a device."""
+    inputs, targets = on_device(task.test.__getitems__(indices), device)
+    return LoadedBatch(inputs, targets, indices)
+
+
+def totals(model: nn.Module, task: Task, device: torch.device, size: int = 1) -> Tensor:
+    """Return the weighted loss, its weight and the samples of the first test batch."""
+    first = read_batch(task, next(iter(test_batches(task, size))), device)
+    return model_totals(model, task, [first]).sums[:3].cpu()
 
 
 @torch.no_grad()
-def model_totals(model: nn.Module, task: Task, batches: Iterable[Batch], precision: str = "fp32") -> Tensor:
-    """Return the sum of `batch_totals` in main memory. The host waits for a GPU only at the end."""
+def model_totals(
+    model: nn.Module, task: Task, batches: Iterable[LoadedBatch], precision: str = "fp32", seeds: Seeds = UNSEEDED
+) -> Totals:
+    """Evaluate a model on some batches, without waiting for a GPU."""
     model.eval()
-    device = next(model.parameters()).device
-    sums = None
-    for inputs, targets in batches:
-        with autocast(device, precision):
-            outputs = widened(call_model(model, model, inputs), precision)
-            found = batch_totals(task, outputs, targets_of(inputs, targets))
-        sums = found if sums is None else sums.add_(found)
-    return torch.zeros(3, dtype=torch.float64) if sums is None else sums.cpu()
+    found = Totals(task, next(model.parameters()).device)
+    for batch in batches:
+        add_batch(found, model, batch, precision, seeds)
+    return found
+
+
+def add_batch(found: Totals, model: nn.Module, batch: LoadedBatch, precision: str, seeds: Seeds) -> None:
+    """Evaluate one batch, with random numbers that do not depend on how ranks divide the test set."""
+    targets = targets_of(batch.inputs, batch.targets)
+    with seeds.use(Purpose.TEST, batch.indices[0], len(batch.indices), -1):
+        with autocast(found.sums.device, precision):
+            outputs = widened(call_model(model, model, batch.inputs), precision)
+            found.update_sums(outputs, targets, len(batch.indices))
+        found.update_objects(outputs, targets)
 
 
 def widened(outputs: Any, precision: str) -> Any:
@@ -84,20 +110,6 @@ def widened(outputs: Any, precision: str) -> Any:
     if narrow is None:
         return outputs
     return map_tensors(lambda value: value.float() if getattr(value, "dtype", None) == narrow else value, outputs)
-
-
-def batch_totals(task: Task, outputs: Any, targets: Any) -> Tensor:
-    """Return sums of loss and metric over a batch, and its samples; float64 `[3]` on the device of the loss."""
-    loss = task.loss(outputs, targets).double().reshape(())
-    score = task.metric.per_sample(outputs, targets).double().sum().to(loss.device)
-    count = count_samples(targets)
-    return torch.stack([loss * count, score, torch.full_like(loss, count)])
-
-
-def means(task: Task, sums: Sequence[float]) -> tuple[float, float]:
-    """Return loss and metric from `totals`."""
-    loss, score, samples = sums
-    return loss / samples, float(task.metric.finish(score / samples))
 
 
 class Evaluator:
@@ -116,8 +128,9 @@ class Evaluator:
     def __init__(
         self, setup: Setup, loader: Loader, shards: Shards, computation: Computation, device: torch.device
     ) -> None:
-        self._task = self._sampled_task = task = setup.task
-        self._seeds = setup.seeds
+        self._task = task = setup.task
+        self._sampled_task = dataclasses.replace(task, metric=first_only(task.metric))
+        self._seeds = setup.seeds._replace(device=device)
         self._loader = loader
         self._shards = shards
         self._precision = computation.precision
@@ -127,7 +140,8 @@ class Evaluator:
         if len(self._sample) < len(task.test):
             # Test sets are often sorted by class. One sample for all epochs and runs keeps them comparable.
             self._sample = fixed_subset(len(task.test), len(self._sample))
-            self._sampled_task = evaluated_on(task, SelectedSamples(task.test, torch.from_numpy(self._sample)))
+            sample = SelectedSamples(task.test, torch.from_numpy(self._sample))
+            self._sampled_task = evaluated_on(self._sampled_task, sample)
 
     def of_ranks(self, model: nn.Module, ranks: World, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the averaged model in parts on all ranks, and with `each` also every rank's own replica."""
@@ -136,18 +150,31 @@ class Evaluator:
         with check.sharing_errors():
             inputs, sample, part = self._load(model, epoch, each, size, ranks.rank)
             calibration = list(chain.from_iterable(inputs))
-            with preserved(model, model.parameters()), self._seeds.use(Purpose.TEST):
-                own = model_totals(model, self._sampled_task, check.over(sample), self._precision)
+            with preserved(model, model.parameters()):
+                own = model_totals(model, self._sampled_task, check.over(sample), self._precision, self._seeds)
             model.eval()
             batches = zip(self.seeded(check.over(calibration), ranks.rank, epoch))
             with preserved(model, model.parameters()), hvd.averaged(model, batches):
-                sums = allreduce.sum_(ranks, self._totals_of(model, check.over(part)))
+                found = self._totals_of(model, check.over(part))
         model.train(was_training)
-        replicas = ranks.allgather(own.tolist()) if each else []
-        if ranks.size < size:
+        replicas = ranks.allgather(ranks.run_collectively(own.compute)) if each else []
+        if (averaged := found.compute_on(ranks, size)) is None:
             # The part of a rank that has died is missing.
             return self.of_ranks(model, ranks, epoch, each, check)
-        return self._result(sums, replicas)
+        return Evaluation(averaged, replicas)
+
+    def of_common_model(self, model: nn.Module, ranks: World) -> Scores:
+        """Evaluate in parts a model that is the same on all ranks."""
+        # The replicas are gone by now, so a signal does not end this.
+        check = StopCheck(ranks)
+        scores = None
+        # The part of a rank that dies meanwhile is missing.
+        while scores is None:
+            size = ranks.size
+            with check.sharing_errors(), preserved(model, model.parameters()):
+                found = self._totals_of(model, check.over(self._load_part(size, ranks.rank)))
+            scores = found.compute_on(ranks, size)
+        return scores
 
     def of_stack(self, stack: Stack, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the mean of simulated replicas, and with `each` also every replica."""
@@ -156,12 +183,14 @@ class Evaluator:
         with stack.use_mean() as model:
             seen = self.moments(model, map(check.over, inputs), epoch)
         is_batched = self._is_plain and not recurrent_module(stack.model)
-        with stack.preserved(), self._seeds.use(Purpose.TEST):
-            replicas = stacked_totals(stack, self._sampled_task, sample, check, self._precision, is_batched)
+        with stack.preserved():
+            replicas = stacked_totals(
+                stack, self._sampled_task, sample, check, self._precision, is_batched, self._seeds
+            )
         with stack.use_mean() as model:
             batch_norm.assign(batch_norm.layers(model), seen)
-            sums = self._totals_of(model, check.over(whole))
-        return self._result(sums, replicas.tolist() if each else [])
+            averaged = self._totals_of(model, check.over(whole)).compute()
+        return Evaluation(averaged, [own.compute() for own in replicas] if each else [])
 
     def moments(self, model: nn.Module, inputs: Iterable[Iterable[Any]], epoch: int) -> batch_norm.Moments:
         """Return what the BatchNorm layers of an averaged model see of each replica's inputs."""
@@ -177,25 +206,23 @@ class Evaluator:
             with self._seeds.use(Purpose.CALIBRATION, rank, epoch, step):
                 yield batch
 
-    def merge(self, model: nn.Module, epoch: int, check: StopCheck) -> Tensor:
-        """Give the mean of all replicas BatchNorm's statistics of the whole training set, and return its totals."""
+    def merge(self, model: nn.Module, epoch: int, check: StopCheck) -> Scores:
+        """Give the mean of all replicas BatchNorm's statistics of the whole training set, and return its scores."""
         seen = self.moments(model, map(check.over, self._shards.all_inputs(epoch)), epoch)
         batch_norm.assign(batch_norm.layers(model), seen)
-        return self.totals(model)
-
-    def totals(self, model: nn.Module, size: int = 1, rank: int = 0) -> Tensor:
-        """Return the totals of one model over the test set, or over a process's part of it."""
-        loaded = self._loader.load(map(BatchKey, test_batches(self._task, size, rank)))
         with preserved(model, model.parameters()):
-            return self._totals_of(model, map(self._upload, loaded))
+            return self._totals_of(model, self._load_part()).compute()
 
-    def _totals_of(self, model: nn.Module, batches: Iterable[Batch]) -> Tensor:
-        with self._seeds.use(Purpose.TEST):
-            return model_totals(model, self._task, batches, self._precision)
+    def _totals_of(self, model: nn.Module, batches: Iterable[LoadedBatch]) -> Totals:
+        return model_totals(model, self._task, batches, self._precision, self._seeds)
+
+    def _load_part(self, size: int = 1, rank: int = 0) -> Iterator[LoadedBatch]:
+        part = list(test_batches(self._task, size, rank))
+        return map(self._upload, self._loader.load(map(BatchKey, part)), part)
 
     def _load(
         self, model: nn.Module, epoch: int, each: bool, size: int = 1, rank: int = 0
-    ) -> tuple[Iterable[list[Any]], Iterator[Batch], Iterator[Batch]]:
+    ) -> tuple[Iterable[list[Any]], Iterator[LoadedBatch], Iterator[LoadedBatch]]:
         """Return each replica's inputs for BatchNorm, the sample and this process's part, to be used in this order.
 
         In a large job, each of them is a single batch. One pass lets different workers read them at the same time.
@@ -203,55 +230,56 @@ class Evaluator:
         has_statistics = bool(batch_norm.layers(model))
         first = self._shards.first_keys(epoch) if has_statistics else ()
         sample = [self._sample[positions].tolist() for positions in test_batches(self._sampled_task)] if each else []
-        part = test_batches(self._task, size, rank)
+        part = list(test_batches(self._task, size, rank))
         loaded = self._loader.load(chain(first, map(BatchKey, chain(sample, part))))
         inputs = self._shards.first_inputs(epoch, loaded) if has_statistics else ()
-        uploaded = map(self._upload, loaded)
+        uploaded = map(self._upload, loaded, chain(sample, part))
         return inputs, islice(uploaded, len(sample)), uploaded
 
-    def _upload(self, batch: Batch) -> Batch:
+    def _upload(self, batch: Batch, indices: list[int]) -> LoadedBatch:
         inputs, targets = batch
-        return map_tensors(self._uploads.copy, inputs), map_tensors(self._uploads.copy, targets)
-
-    def _result(self, sums: Tensor, replicas: list[list[float]]) -> Evaluation:
-        results = [means(self._sampled_task, own) for own in replicas]
-        losses = [loss for loss, _ in results]
-        scores = [score for _, score in results]
-        return Evaluation(*means(self._task, sums.tolist()), losses, scores, len(self._task.test), len(self._sample))
+        return LoadedBatch(map_tensors(self._uploads.copy, inputs), map_tensors(self._uploads.copy, targets), indices)
 
 
 @torch.no_grad()
 def stacked_totals(
     stack: Stack,
     task: Task,
-    batches: Iterable[Batch],
+    batches: Iterable[LoadedBatch],
     check: StopCheck,
     precision: str = "fp32",
     is_batched: bool = True,
-) -> Tensor:
-    """Return the sum of `batch_totals` for each replica, `[n, 3]`; with `is_batched`, several are computed at once."""
+    seeds: Seeds = UNSEEDED,
+) -> list[Totals]:
+    """Evaluate each replica on some batches; with `is_batched`, several are computed at once."""
     device = stack.buffers[0].device
-    sums = torch.zeros(stack.n, 3, dtype=torch.float64, device=device)
+    sums = torch.zeros(stack.n, count_sums(task), dtype=torch.float64, device=device)
+    found = [Totals(task, device, row) for row in sums]
     length = 0 if is_batched and stack.n > 1 else 1
     template = stack.template()
-    for inputs, given in batches:
-        targets = targets_of(inputs, given)
-        length = length or chunk_length(stack, inputs)
+    for batch in batches:
+        targets = targets_of(batch.inputs, batch.targets)
+        samples = len(batch.indices)
+        length = length or chunk_length(stack, batch.inputs, samples)
         for start in check.over(range(0, stack.n, length)):
             rows = slice(start, start + length)
-            if length > 1 and (outputs := batched_outputs(stack, rows, inputs)) is not None:
-                sums[rows] += totals_of_rows(task, outputs, copy_batch(targets)).to(device)
+            if length > 1 and (outputs := batched_outputs(stack, rows, batch.inputs)) is not None:
+                sums[rows] += totals_of_rows(task, outputs, copy_batch(targets), samples)
+                for own, output in zip(found[rows], outputs, strict=True) if found[0].objects else ():
+                    own.update_objects(output, copy_batch(targets))
                 continue
             for index in range(stack.n)[rows]:
-                own = copy_batch(inputs)
-                with stack.use(index, template) as model, autocast(device, precision):
-                    found = widened(call_model(model, model, own), precision)
-                    sums[index] += batch_totals(task, found, targets_of(own, copy_batch(given))).to(device)
-    return sums.cpu()
+                copied = LoadedBatch(copy_batch(batch.inputs), copy_batch(batch.targets), batch.indices)
+                with stack.use(index, template) as model:
+                    add_batch(found[index], model, copied, precision, seeds)
+    # One transfer serves all replicas.
+    for own, row in zip(found, sums.cpu(), strict=True):
+        own.sums = row
+    return found
 
 
 @torch.no_grad()
-def chunk_length(stack: Stack, inputs: Any) -> int:
+def chunk_length(stack: Stack, inputs: Any, samples: int) -> int:
     """Return how many replicas are evaluated together: more of a model whose modules return few numbers.
 
     This is 1 if the model changes its attributes, or if `vmap` does not give a replica the outputs that it has alone.
@@ -279,7 +307,7 @@ def chunk_length(stack: Stack, inputs: Any) -> int:
         together = batched_outputs(stack, slice(0, 1), inputs)
     if together is None or stack.has_lost_assignment or not is_close(together[0], alone):
         return 1
-    least = max(1, CHUNK_SAMPLES // max(1, count_samples(tensors[0])))
+    least = max(1, CHUNK_SAMPLES // samples)
     # What a model computes outside of modules is not counted, hence the upper limit.
     return min(max(least, CHUNK_NUMBERS // sum(sizes)), 8 * least)
 
@@ -298,11 +326,11 @@ def batched_outputs(stack: Stack, rows: slice, inputs: Any) -> Tensor | None:
     return None
 
 
-def totals_of_rows(task: Task, outputs: Tensor, targets: Any) -> Tensor:
+def totals_of_rows(task: Task, outputs: Tensor, targets: Any, samples: int) -> Tensor:
     """Return `batch_totals` of several replicas; one by one where they are few, or vmap refuses loss or metric."""
+    device = outputs.device
     if len(outputs) > CHUNK_SAMPLES // BATCH_SIZE:
         with contextlib.suppress(RuntimeError, TypeError, ValueError):
-            losses, scores = vmap(lambda own: (task.loss(own, targets), task.metric.per_sample(own, targets)))(outputs)
-            counts = torch.full((len(outputs),), count_samples(targets), dtype=torch.float64, device=losses.device)
-            return torch.stack([losses.flatten() * counts, scores.double().flatten(1).sum(1), counts], 1)
-    return torch.stack([batch_totals(task, output, copy_batch(targets)) for output in outputs])
+            sums: Tensor = vmap(lambda own: batch_totals(task, own, targets, samples, device))(outputs)
+            return sums
+    return torch.stack([batch_totals(task, output, copy_batch(targets), samples, device) for output in outputs])

@@ -17,7 +17,6 @@ from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.balance.monitor import REMEDIES, Remedy
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, is_inexact
 from hvd_gossip.sim.random_streams import python_numbers, seed_of
@@ -36,7 +35,7 @@ from hvd_gossip.train.norms import NormRecorder, tensor_norms, total_norm
 from hvd_gossip.train.options import DataConfig
 from hvd_gossip.train.own_recipe import local_optimizer
 from hvd_gossip.train.recipe import peak_of
-from hvd_gossip.train.records.entries import Evaluation
+from hvd_gossip.train.records.entries import Evaluation, Scores
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.model_state import Snapshot, apply
@@ -346,8 +345,8 @@ class MPIBackend(Backend):
         return self._evaluator.of_ranks(self.model, self.group, epoch, each, check)
 
     @contextmanager
-    def _merged(self, epoch: int, check: StopCheck) -> Iterator[Tensor]:
-        """Make this replica the mean of all, and yield its totals over the test set."""
+    def _merged(self, epoch: int, check: StopCheck) -> Iterator[Scores]:
+        """Make this replica the mean of all, and yield its scores on the test set."""
         ranks = self.group
         self.model.eval()
         with check.sharing_errors():
@@ -357,12 +356,7 @@ class MPIBackend(Backend):
         # The score has to be that of the saved model, which has the counters of rank 0.
         entries = self.model.state_dict().items()
         hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})
-        size = 0
-        # The part of a rank that dies meanwhile would be missing.
-        while size != ranks.size:
-            size = ranks.size
-            sums = allreduce.sum_(ranks, self._evaluator.totals(self.model, size, ranks.rank))
-        yield sums
+        yield self._evaluator.of_common_model(self.model, ranks)
 
     def _has_changed_attributes(self) -> bool:
         return bool(self._attributes())

@@ -39,7 +39,7 @@ from hvd_gossip.train.options import ClockConfig
 from hvd_gossip.train.own_recipe import replica_optimizer
 from hvd_gossip.train.process_group import SingleProcess
 from hvd_gossip.train.recipe import peak_of
-from hvd_gossip.train.records.entries import Evaluation
+from hvd_gossip.train.records.entries import Evaluation, Scores
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.cores import usable_cores
 
@@ -209,8 +209,8 @@ class SimulatedBackend(Backend):
         return self._evaluator.of_stack(self.sim.stack, epoch, each, check)
 
     @contextmanager
-    def _merged(self, epoch: int, check: StopCheck) -> Iterator[Tensor]:
-        """Let the model be the mean of all replicas inside, and yield its totals over the test set."""
+    def _merged(self, epoch: int, check: StopCheck) -> Iterator[Scores]:
+        """Let the model be the mean of all replicas inside, and yield its scores on the test set."""
         self.sim.stack.train(False)
         with self.sim.stack.use_mean() as model:
             yield self._evaluator.merge(model, epoch, check)

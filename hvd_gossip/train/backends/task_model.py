@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -15,35 +15,36 @@ from torch import Tensor, nn
 from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
-from hvd_gossip.tasks import ACCURACY, Metric, Task, is_user_task
-from hvd_gossip.tasks.base import SampleError, default_loss, logits_of
-from hvd_gossip.tasks.datasets import augmented, is_dict_batch, targets_of
-from hvd_gossip.tasks.labels import labels_of
+from hvd_gossip.tasks import Task, is_user_task
+from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.torch.sync_batch_norm import local_statistics
 from hvd_gossip.train.backends.computation import batch_loss
 from hvd_gossip.train.backends.device import kept_random_state
-from hvd_gossip.train.backends.evaluation import batch_totals, is_close, test_batches
+from hvd_gossip.train.backends.evaluation import is_close
+from hvd_gossip.train.backends.fitted_task import (
+    converted,
+    describe_call,
+    evaluation_title,
+    fit_task,
+    other_form,
+    title_of,
+    training_title,
+)
 from hvd_gossip.train.backends.loading import Batch
+from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, training_batch, trial
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.batches import (
-    Arguments,
-    call_model,
-    copy_batch,
-    count_samples,
-    keywords_for,
-    on_device,
-    tensors_of,
-)
+from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, tensors_of
 from hvd_gossip.utils.checksums import checksum
-from hvd_gossip.utils.model_state import Snapshot, preserved
-from hvd_gossip.utils.seeding import seed_python, seeded
+from hvd_gossip.utils.model_state import Snapshot
+from hvd_gossip.utils.seeding import seed_python
 from hvd_gossip.utils.torch_internals import BatchNorm
 
 __all__ = ["build_model", "check_simulated_model", "model_of", "overlapping_parts", "warn_of_lost_state"]
 
 TRIAL_SAMPLES = 3
+NARROW = (torch.float16, torch.bfloat16)
 
 
 def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
@@ -58,8 +59,9 @@ def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
     if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
     if is_user_task(config.task):
-        check_metric(model, task, device, title_of(config))
-        task = dataclasses.replace(task, min_batch_size=smallest_batch(setup, model, device))
+        task = fit_task(model, setup._replace(task=task), device)
+        check_all_trained(model, task, config, device)
+        task = dataclasses.replace(task, min_batch_size=smallest_batch(setup._replace(task=task), model, device))
         warn_of_own_generator(task, config)
     if (size := config.data.batch_size or 1) < task.min_batch_size:
         raise ValueError(
@@ -84,113 +86,73 @@ def new_model(config: TrainConfig, task: Task, seeds_python: bool) -> nn.Module:
 
 
 def model_of(config: TrainConfig, task: Task, device: torch.device, conventions: Conventions) -> tuple[nn.Module, Task]:
-    """Return a model whose lazy modules have their parameters, and the task with a metric that fits it."""
-    model = new_model(config, task, seeds_python=conventions.seeds_user_code).to(device)
-    if is_user_task(config.task):
-        task = try_evaluation(model, task, device, title_of(config), fits_metric=conventions.fits_metric)
-        initialize_lazy_modules(model, task, device, config)
+    """Return a model with all its parameters, of which none is trained in 16 bits, and the task with batches for it."""
+    model = new_model(config, task, seeds_python=conventions.seeds_user_code)
+    if not is_user_task(config.task):
+        return model.to(device), task
+    is_widened = conventions.trains_in_float32 and widen_trained(model)
+    try:
+        task = first_pass(model.to(device), task, device, config)
+    except SampleError:
+        if not is_widened:
+            raise
+        # Frozen layers and inputs in 16 bits save memory, but only some models can mix them with float32.
+        widen((*model.parameters(), *model.buffers()))
+        task = first_pass(model, converted(task, in_float32), device, config)
+    initialize_lazy_modules(model, task, device, config)
     return model, task
 
 
-def title_of(config: TrainConfig) -> str:
-    """Return the name of a model in messages."""
-    return f"task {config.task}, model {config.model!r}"
+def widen_trained(model: nn.Module) -> bool:
+    """Convert trained 16-bit parameters, which would lose small updates, and the buffers of their layers to float32.
+
+    Returns:
+        Whether there were any.
+    """
+    trained = {parameter for parameter in model.parameters() if parameter.requires_grad and parameter.dtype in NARROW}
+    for module in model.modules():
+        if trained.intersection(module.parameters(recurse=False)):
+            widen(module.buffers(recurse=False))
+    widen(trained)
+    return bool(trained)
 
 
-def first_test_batch(task: Task, device: torch.device) -> Batch:
-    """Return the first batch of an evaluation."""
-    with seeded(0):
-        return on_device(task.test.__getitems__(next(iter(test_batches(task)))), device)
+def widen(tensors: Iterable[Tensor]) -> None:
+    """Convert 16-bit tensors to float32 in place, so that tied weights stay tied."""
+    for tensor in tensors:
+        if tensor.dtype in NARROW:
+            tensor.data = tensor.data.float()
 
 
-def training_batch(task: Task, size: int, device: torch.device) -> Batch:
-    """Return the first training samples as the model sees them."""
-    with seeded(0):
-        inputs, targets = task.train.__getitems__([index % len(task.train) for index in range(size)])
-        return on_device((augmented(inputs, task.augment, torch.Generator()), targets), device)
-
-
-@contextlib.contextmanager
-def trial(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Run a model inside with fixed random numbers, without leaving a trace and without waiting for other ranks."""
-    with kept_random_state(device), seeded(0), local_statistics(), preserved(model, with_structure=True):
-        yield
+def in_float32(inputs: Any, targets: Any) -> Batch:
+    """Return a batch with float32 in place of 16-bit floats."""
+    inputs, targets = map_tensors(lambda x: x.float() if getattr(x, "dtype", None) in NARROW else x, (inputs, targets))
+    return inputs, targets
 
 
 @torch.no_grad()
-def try_evaluation(model: nn.Module, task: Task, device: torch.device, title: str, fits_metric: bool) -> Task:
-    """Evaluate the first test batch, and return the task with a default metric that applies to the outputs."""
-    inputs, given = first_test_batch(task, device)
-    targets = targets_of(inputs, given)
+def first_pass(model: nn.Module, task: Task, device: torch.device, config: TrainConfig) -> Task:
+    """Call a model on the first test batch, and return the task with the form of batches that it has taken."""
+    inputs, targets, _ = first_test_batch(task, device)
     model.eval()
     snapshot = Snapshot(model)
     parameters = list(model.parameters())
     is_lazy = any(map(nn.parameter.is_lazy, (*parameters, *model.buffers())))
-    what = f"{title}: the model, loss or metric fails on the first test samples"
-    with kept_random_state(device), explained(what + describe_call(model, inputs)):
-        outputs = call_model(model, model, inputs)
-        if task.metric is ACCURACY and fits_metric and not is_classification(outputs, targets):
-            task = dataclasses.replace(task, metric=Metric("loss", partial(loss_of_each, task), higher_is_better=False))
-        if not isinstance(scores := task.metric.per_sample(outputs, targets), Tensor):
-            raise SampleError(f"the metric must return a tensor of shape [samples], but got {type(scores).__name__}.")
-        batch_totals(task, outputs, targets)
+    try:
+        with kept_random_state(device), explained(evaluation_title(config) + describe_call(inputs)):
+            call_model(model, model, inputs)
+    except SampleError:
+        if not is_lazy:
+            snapshot.restore()
+        if (convert := other_form(model, inputs, targets)) is None:
+            raise
+        return first_pass(model, converted(task, convert), device, config)
     has_new_values = any(isinstance(change.target, nn.Parameter) for change in snapshot.changes())
     # A model that creates or initializes parameters in its first pass thus does so alike on all ranks.
     if not (is_lazy or has_new_values or list(map(id, parameters)) != list(map(id, model.parameters()))):
         snapshot.restore()
     model.train()
-    if is_dict_batch(given):
-        warn_of_unused_entries(model, task, inputs, title)
     return task
-
-
-def describe_call(model: nn.Module, inputs: Any) -> str:
-    """Return the rule by which the model is called, unless the inputs are a single tensor."""
-    if isinstance(inputs, Arguments):
-        return " (all items of a tuple but the last are the model's arguments, and the last is the target)"
-    if isinstance(inputs, Mapping):
-        keys = ", ".join(map(str, inputs))
-        return f" (a dict is passed as model(**batch) if forward takes its keys, here {keys}; else as model(batch))"
-    return "" if isinstance(inputs, Tensor) else " (the first item of a pair is the model's only argument)"
-
-
-def is_classification(outputs: Any, targets: Any) -> bool:
-    """Return whether each sample has one logit for each of several classes, and one class as its label."""
-    logits = logits_of(outputs)
-    labels = labels_of(targets)
-    if not isinstance(logits, Tensor) or not isinstance(labels, Tensor) or logits.is_nested or logits.dim() < 2:
-        return False
-    has_one_label = labels.shape == logits[:, 0].shape and labels.numel() == len(logits)
-    return logits.shape[1] > 1 and has_one_label and not labels.is_complex() and bool((labels.long() == labels).all())
-
-
-def loss_of_each(task: Task, outputs: Any, targets: Any) -> Tensor:
-    """Return the mean loss of a batch once for each of its samples."""
-    return task.loss(outputs, targets).reshape(1).expand(count_samples(targets))
-
-
-@torch.no_grad()
-def check_metric(model: nn.Module, task: Task, device: torch.device, title: str) -> None:
-    """Check that the metric gives one number per sample, since a score is their sum over the number of samples."""
-    inputs, given = first_test_batch(task, device)
-    targets = targets_of(inputs, given)
-    with trial(model, device):
-        scores = task.metric.per_sample(call_model(model.eval(), model, inputs), targets)
-    model.train()
-    if scores.numel() != (count := count_samples(targets)):
-        raise ValueError(
-            f"{title}: the metric must return one number per sample, but returned shape {tuple(scores.shape)} for "
-            f"{count} samples."
-        )
-
-
-def warn_of_unused_entries(model: nn.Module, task: Task, batch: Mapping[str, Any], title: str) -> None:
-    """Warn of tensors in a dict that neither the model nor the default loss takes, such as a misspelled mask."""
-    used = {id(value) for value in (*keywords_for(model, batch).values(), labels_of(batch))}
-    unused = [key for key, value in batch.items() if isinstance(value, Tensor) and id(value) not in used]
-    has_default_loss = default_loss in getattr(task.loss, "args", ())
-    if unused and has_default_loss and keywords_for(model, batch):
-        warnings.warn(f"{title}: forward does not take {', '.join(map(repr, unused))}, which is unused.", stacklevel=1)
 
 
 @torch.no_grad()
@@ -201,17 +163,8 @@ def initialize_lazy_modules(model: nn.Module, task: Task, device: torch.device, 
             call_model(model, model, training_batch(task, TRIAL_SAMPLES, device)[0])
 
 
-def training_title(config: TrainConfig) -> str:
-    """Return how the message about a failed trial in training mode begins."""
-    return f"task {config.task} fails on the first training samples"
-
-
 def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
-    """Return the size below which the last batch of an epoch joins the one before it.
-
-    Raises:
-        ValueError: the model fails on a whole training batch too, or the loss has parameters of its own.
-    """
+    """Return the size below which the last batch of an epoch joins the one before it."""
     task = setup.task
     if task.min_batch_size > 1:
         return task.min_batch_size
@@ -221,47 +174,50 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
     def count(norm: Any, _: Any, outputs: Tensor) -> None:
         values[norm] = min(outputs[:, 0].numel(), values.get(norm, outputs.numel()))
 
-    def run(size: int) -> int:
-        with explained(title := training_title(setup.config)):
-            batch = training_batch(task, size, device)
-        with trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
+    try:
+        with explained(""), trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
             warnings.simplefilter("ignore")
             for norm in norms:
                 hooks.enter_context(norm.register_forward_hook(count))
-            with explained(title + describe_call(model, batch[0])):
-                return count_other_parameters(model, batch_loss(task, model, model, *batch))
-
-    smallest = 1
-    try:
-        others = run(1)
+            batch_loss(task, model, model, *training_batch(task, 1, device))
     except SampleError:
-        others = run(max(2, setup.config.data.batch_size or 1))
-        smallest = 2
-    if others:
-        raise ValueError(
-            f"{title_of(setup.config)}: the loss depends on {others} tensors that require a gradient but are not "
-            "parameters of the model, so they would not be trained. Move them into the model, or freeze them with "
-            "requires_grad_(False)."
-        )
-    if smallest > 1:
-        return smallest
+        return 2
     # A conditional layer may run later.
     may_run_later = len(values) < len(norms) and setup.conventions.expects_conditional_layers
     is_doubtful = may_run_later or any(size == 1 and norm.track_running_stats for norm, size in values.items())
     return min(2, setup.config.data.batch_size or 1) if is_doubtful else 1
 
 
-def count_other_parameters(model: nn.Module, loss: Tensor) -> int:
-    """Return on how many parameters outside the model a loss depends, such as those of a loss module."""
-    own = set(map(id, model.parameters()))
+def check_all_trained(model: nn.Module, task: Task, config: TrainConfig, device: torch.device) -> None:
+    """Check that the loss depends on no learnable tensor outside the model, such as a parameter of a loss module."""
+    own = set(model.parameters())
+    batch = training_batch(task, max(2, task.min_batch_size, config.data.batch_size or 1), device)
+    observer = Observer()
+    leaves = []
+    for _ in range(2):
+        inputs, targets = copy_batch(map_tensors(lambda x: x.detach() if isinstance(x, Tensor) else x, batch))
+        with explained(training_title(config)), trial(model, device), observer.watching(), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            leaves.append(leaves_of(batch_loss(task, model, model, inputs, targets)) - own)
+    # A model may take gradients with respect to tensors that it creates in each pass, or to fixed points.
+    lasting = set() if observer.takes_gradients else leaves[0] & leaves[1]
+    if others := lasting | {leaf for leaf in leaves[0] if isinstance(leaf, nn.Parameter)}:
+        raise ValueError(
+            f"{title_of(config)}: the loss depends on {len(others)} tensors that require a gradient but are not "
+            "parameters of the model, so they would not be trained. Move them into the model, or freeze them with "
+            "requires_grad_(False)."
+        )
+
+
+def leaves_of(loss: Tensor) -> set[Tensor]:
+    """Return the tensors that would get a gradient from a loss."""
     seen = set()
     pending = [loss.grad_fn]
     while pending:
         if (node := pending.pop()) is not None and node not in seen:
             seen.add(node)
             pending += [following for following, _ in node.next_functions]
-    leaves = (getattr(node, "variable", None) for node in seen)
-    return sum(isinstance(leaf, nn.Parameter) and id(leaf) not in own for leaf in leaves)
+    return {node.variable for node in seen if hasattr(node, "variable")}
 
 
 def warn_of_own_generator(task: Task, config: TrainConfig) -> None:
@@ -316,9 +272,9 @@ def check_simulated_model(model: nn.Module, setup: Setup, device: torch.device) 
 
 @torch.no_grad()
 def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> None:
-    """Warn if a new model with this model's `state_dict` computes another loss."""
+    """Warn if a new model with this model's `state_dict` has other outputs."""
     task = setup.task
-    batch = first_test_batch(task, device)
+    inputs = first_test_batch(task, device).inputs
     with kept_random_state(device), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         new, _ = model_of(setup.config, task, device, setup.conventions)
@@ -327,11 +283,11 @@ def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> 
     except RuntimeError as error:
         problem = f"cannot load the saved model ({' '.join(str(error).split())[:300]})"
     else:
-        losses = []
+        outputs = []
         for each in (model, new):
             with trial(each, device):
-                losses.append(batch_loss(task, each.eval(), each, *copy_batch(batch)))
-        if is_close(losses[0], losses[1]):
+                outputs.append(tensors_of(call_model(each.eval(), each, copy_batch(inputs))))
+        if len(outputs[0]) == len(outputs[1]) and all(map(is_close, *(map(as_values, each) for each in outputs))):
             return
         problem = "lacks state that it does not get from load_state_dict, and will not reach the saved model's score"
     warnings.warn(
@@ -339,3 +295,9 @@ def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> 
         "get_extra_state.",
         stacklevel=1,
     )
+
+
+def as_values(tensor: Tensor) -> Tensor:
+    """Return the numbers in an output of a model as a dense tensor of floats."""
+    dense = tensor.values() if tensor.is_nested else tensor.to_dense()
+    return dense if dense.is_floating_point() or dense.is_complex() else dense.double()

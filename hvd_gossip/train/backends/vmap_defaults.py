@@ -15,7 +15,7 @@ from hvd_gossip.tasks import Recipe
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.train.backends.computation import batch_loss
-from hvd_gossip.train.backends.task_model import training_batch, trial
+from hvd_gossip.train.backends.trial_passes import training_batch, trial
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.setup import Setup

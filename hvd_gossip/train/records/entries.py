@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.tasks import Metric
+from hvd_gossip.tasks.metrics import parts_of
 from hvd_gossip.train.process_group import ProcessGroup
 
 __all__ = [
     "ENTRIES",
     "EpochState",
     "Evaluation",
+    "Scores",
     "check_metric",
     "cost_entries",
+    "describe_others",
     "empty_entries",
     "loss_name",
     "merged_entries",
+    "other_scores",
     "probe_entries",
 ]
 
@@ -32,26 +36,30 @@ ENTRIES = frozenset((
     "communication_seconds_per_step", "communication_seconds", "norms_seconds_per_step", "dispersion",
     "dispersion_after_averaging", "gini_by_layer", "next_neighbors", "measured", "reason", "failures", "replacements",
     "modelled_seconds", "asynchrony", "diverged", "wall_seconds", "data_seconds", "evaluation_seconds",
-    "test_samples", "replica_test_samples",
+    "test_samples", "replica_test_samples", "other_metrics",
 ))  # fmt: skip
 """Of metrics.jsonl and merged.json, without `loss`, which gives way."""
 MEANS = ("effective_rate", "noise")
 """Entries that are also averaged over an epoch, for a curve."""
 
 
-def check_metric(task: str, metric: Metric) -> None:
-    """Check that the metric of a task has a name that no other entry has.
+def check_metric(task: str, metric: Metric, others: Iterable[str] = ()) -> None:
+    """Check that the metric of a task, and those beside it, have names that no other entry has.
 
     Raises:
-        ValueError: it has none, or one that is taken.
+        ValueError: one has no name, or one that is taken.
     """
-    if not isinstance(metric.name, str) or not metric.name.strip():
-        raise ValueError(f"task {task}: the metric's name must be a non-empty string, but got {metric.name!r}.")
-    if metric.name in ENTRIES:
-        raise ValueError(
-            f"task {task}: the metric name {metric.name!r} is already used in metrics.jsonl. Choose another name, such "
-            f"as 'test_{metric.name}'."
-        )
+    derived = {
+        f"{name}{end}" for name in (metric.name, loss_name(metric)) for end in ("", "_mean", "_worst", "_replicas")
+    }
+    for name, taken in ((metric.name, ENTRIES), *((name, ENTRIES | derived) for name in others)):
+        if not isinstance(name, str) or not name.strip():
+            raise ValueError(f"task {task}: the metric's name must be a non-empty string, but got {name!r}.")
+        if name in taken:
+            raise ValueError(
+                f"task {task}: the metric name {name!r} is already used in metrics.jsonl. Choose another name, such "
+                f"as 'my_{name}'."
+            )
 
 
 def loss_name(metric: Metric) -> str:
@@ -59,42 +67,72 @@ def loss_name(metric: Metric) -> str:
     return "test_loss" if metric.name == "loss" else "loss"
 
 
-@dataclass(frozen=True)
-class Evaluation:
-    """Loss and metric of a task.
+class Scores(NamedTuple):
+    """What one model reaches.
 
     Attributes:
-        loss: of the averaged model, with BatchNorm's statistics recomputed.
-        score: the metric of the averaged model.
-        losses: of each replica; none where only their mean was evaluated.
-        scores: the metric of each replica, likewise.
-        samples: the size of the test set.
-        replica_samples: how many of its samples each replica was evaluated on.
+        loss: the test loss, or None if the task has none.
+        metrics: a number or a list of numbers for each name. This is empty if a run is judged by its loss.
+        samples: the number of samples that were evaluated.
     """
 
-    loss: float
-    score: float
-    losses: list[float]
-    scores: list[float]
+    loss: float | None
+    metrics: dict[str, Any]
     samples: int
-    replica_samples: int
+
+    @property
+    def score(self) -> Any:
+        """The value by which a run is judged."""
+        return next(iter(self.metrics.values()), self.loss)
+
+    def record(self, metric: Metric) -> dict[str, Any]:
+        """Return the entries of a record."""
+        entries = {"metric": metric.name, metric.name: self.score}
+        if others := dict(list(self.metrics.items())[1:]):
+            entries |= {"other_metrics": list(others), **others}
+        if self.loss is not None:
+            entries[loss_name(metric)] = self.loss
+        return entries | {"test_samples": self.samples}
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """The scores of a run after an epoch.
+
+    Attributes:
+        averaged: of the averaged model, with BatchNorm's statistics recomputed.
+        replicas: of each replica; none where only their mean was evaluated.
+    """
+
+    averaged: Scores
+    replicas: list[Scores]
 
     def record(self, metric: Metric) -> dict[str, Any]:
         """Return the entries of a record, named after the metric."""
-        name = metric.name
-        if not self.scores:
-            return {"metric": name, name: self.score, loss_name(metric): self.loss, "test_samples": self.samples}
-        return {
-            "metric": name,
-            name: self.score,
-            f"{name}_mean": float(np.mean(self.scores)),
-            f"{name}_worst": float((np.min if metric.higher_is_better else np.max)(self.scores)),
-            f"{name}_replicas": self.scores,
-            loss_name(metric): self.loss,
-            f"{loss_name(metric)}_replicas": self.losses,
-            "test_samples": self.samples,
-            "replica_test_samples": self.replica_samples,
-        }
+        entries = self.averaged.record(metric)
+        if not self.replicas:
+            return entries
+        scores = [replica.score for replica in self.replicas]
+        entries[f"{metric.name}_mean"] = float(np.mean(scores))
+        entries[f"{metric.name}_worst"] = float((np.min if metric.higher_is_better else np.max)(scores))
+        entries[f"{metric.name}_replicas"] = scores
+        if self.averaged.loss is not None:
+            entries[f"{loss_name(metric)}_replicas"] = [replica.loss for replica in self.replicas]
+        return entries | {"replica_test_samples": self.replicas[0].samples}
+
+
+def other_scores(record: Mapping[str, Any]) -> dict[str, float]:
+    """Return the metrics of a record that do not judge the run, as far as they are single numbers."""
+    return {name: record[name] for name in record.get("other_metrics", ()) if isinstance(record[name], float)}
+
+
+def describe_others(record: Mapping[str, Any], metric: Metric) -> str:
+    """Return the other metrics of a record for a line, each after a comma."""
+    texts = []
+    for name, value in other_scores(record).items():
+        part = parts_of(metric).get(name)
+        texts.append(f", {name} {part.text(value) if isinstance(part, Metric) else format(value, '.4g')}")
+    return "".join(texts)
 
 
 def empty_entries(metric: Metric) -> dict[str, Any]:
@@ -109,21 +147,17 @@ def empty_entries(metric: Metric) -> dict[str, Any]:
     }
 
 
-def merged_entries(
-    metric: Metric, epoch: int, before: Mapping[str, Any], loss: float, score: float, samples: int
-) -> dict[str, Any]:
+def merged_entries(metric: Metric, epoch: int, before: Mapping[str, Any], scores: Scores) -> dict[str, Any]:
     """Return the content of `merged.json`.
 
     Args:
         metric: what the task is judged by.
         epoch: the number of epochs that the model was trained for.
         before: the record of that epoch, with what it says about the replicas.
-        loss: of the merged model.
-        score: its metric.
-        samples: the size of the test set.
+        scores: of the merged model.
     """
     name = metric.name
-    entries = {"epoch": epoch, "metric": name, loss_name(metric): loss, name: score, "test_samples": samples}
+    entries = {"epoch": epoch, **scores.record(metric)}
     if losses := before.get(f"{loss_name(metric)}_replicas"):
         entries[f"{loss_name(metric)}_mean"] = math.nan if None in losses else sum(losses) / len(losses)
     kept = (f"{name}_mean", f"{name}_worst", "consensus_distance", "replica_test_samples")

@@ -26,6 +26,7 @@ from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records import run_folder
+from hvd_gossip.train.records.entries import describe_others
 from hvd_gossip.train.records.step_log import StepLog
 from hvd_gossip.train.records.tensorboard import Events
 from hvd_gossip.train.records.wall_time import describe_time
@@ -190,7 +191,7 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     if name in record:
         value, *others = (metric.text(record[name + end]) for end in ("", "_mean", "_worst") if name + end in record)
         replicas = ", replicas {} (worst {}){}".format(*others, describe_sample(record)) if others else ""
-        reached = f"{name}: averaged {value}{replicas}  "
+        reached = f"{name}: averaged {value}{replicas}{describe_others(record, metric)}  "
     staleness = ""
     if pace := record.get("asynchrony"):
         staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "

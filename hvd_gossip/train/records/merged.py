@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.tasks import Metric
-from hvd_gossip.train.records.entries import loss_name
+from hvd_gossip.train.records.entries import describe_others, loss_name
 from hvd_gossip.train.records.log import describe_sample, finite
 from hvd_gossip.utils.files import replace, write
 
@@ -67,7 +67,10 @@ def describe_score(record: Mapping[str, Any], metric: Metric) -> str:
     """Return the record of the merged model in one line."""
     name = metric.name
     loss = loss_name(metric)
-    text = f"merged: {name} {metric.text(record[name])}" + f", {loss} {record[loss]:.4f}" * (name != "loss")
+    text = f"merged: {name} {metric.text(record[name])}"
+    text += describe_others(record, metric)
+    if name != "loss" and loss in record:
+        text += f", {loss} {record[loss]:.4f}"
     if record.get(f"{name}_mean") is None or record.get(f"{name}_worst") is None:
         return text
     mean, worst = (metric.text(record[name + end]) for end in ("_mean", "_worst"))

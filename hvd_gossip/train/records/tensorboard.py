@@ -14,6 +14,7 @@ from torch.utils.tensorboard.summary import hparams
 from hvd_gossip.graphs.plots import topology_figure
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.tasks import Metric
+from hvd_gossip.train.records.entries import other_scores
 from hvd_gossip.utils.torch_internals import event_file_writer
 
 __all__ = ["Events"]
@@ -93,6 +94,8 @@ class Events:
         for name, tag in self._names.items():
             if name in record:
                 self._writer.add_scalar(tag, record[name], epoch)
+        for name, value in other_scores(record).items():
+            self._writer.add_scalar(f"{name}/averaged model", value, epoch)
         for name, value in record.get("dispersion", {}).items():
             self._writer.add_scalar(f"dispersion of parameter norms/{name}", value, epoch)
         for failure in record.get("failures", ()):

@@ -22,6 +22,9 @@ TASK = tasks.load("digits")
 RECIPE = Recipe(epochs=7, batch_size=11, lr=0.3, weight_decay=0.25, warmup_epochs=2.5)
 # Dotted name, what a user might tell, what the recipe says.
 FILLED = (
+    ("data.accumulation", 2, 1),
+    ("steps_per_epoch", 9, 0),
+    ("lr.decay", "step", "cosine"),
     ("model", "resnet20", "cnn"),
     ("epochs", 3, 7),
     ("run", "somewhere", "runs/digits-ring-dpsgd_gain_true-n4-s1"),

@@ -47,6 +47,12 @@ class Lion(optim.Optimizer):
                 momentum.lerp_(parameter.grad, 0.01)
 
 
+def declared_lion(model, lr):
+    optimizer = Lion(model.parameters(), lr)
+    optimizer.normalizes_gradients = True
+    return optimizer
+
+
 def two_groups(model, lr):
     vectors = [parameter for parameter in model.parameters() if parameter.ndim < 2]
     matrices = [parameter for parameter in model.parameters() if parameter.ndim >= 2]
@@ -69,7 +75,12 @@ def one_cycle(optimizer, steps):
     return schedulers.OneCycleLR(optimizer, [group["lr"] for group in optimizer.param_groups], total_steps=steps)
 
 
-OPTIMIZERS = {"adamw": two_groups, "sgd": by_name, "lion": lambda model, lr: Lion(model.parameters(), lr)}
+OPTIMIZERS = {
+    "adamw": two_groups,
+    "declared": declared_lion,
+    "sgd": by_name,
+    "lion": lambda model, lr: Lion(model.parameters(), lr),
+}
 SCHEDULERS = {
     "linear": lambda optimizer, steps: schedulers.LinearLR(optimizer, 1.0, 0.0, steps),
     "sequential": warm_cosine,

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from hvd_gossip.algorithms.compatibility import requires_closure
+from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule, is_linear, normalizes
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
@@ -117,17 +118,24 @@ def use_plain_numbers(optimizer: Optimizer) -> None:
                 options[name] = value.item()
 
 
-def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int) -> None:
+def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_gain: bool) -> None:
     """Try the task's functions, and freeze the parameters that its optimizer leaves out.
 
     Raises:
         ValueError: A function fails, or ignores the learning rate, so that a search for one would compare equal runs.
+            Or the method is to take allreduce's step sizes (`uses_gain`), but has no rule for the optimizer.
     """
     assert config.lr.base
     first = local_optimizer(config, task, model, config.lr.base)
     second = local_optimizer(config, task, model, 2 * config.lr.base)
     if rates_of(first) == rates_of(second):
         raise ValueError(f"task {config.task}: optimizer(model, lr) ignores lr. Use it, and set it in Recipe.lr.")
+    has_rule = has_tested_rule(first) or normalizes(first) or is_linear(first)
+    if uses_gain and config.optimizer.name == OWN and not has_rule:
+        raise ValueError(
+            f"task {config.task}: this method needs to know whether {type(first).__name__} normalizes gradients, as Adam "
+            "does. Set optimizer.normalizes_gradients to True or False in the task's function, or use --algorithm mean."
+        )
     if config.lr.decay == OWN:
         scheduler_of(config, task, first, steps)
         scheduler_of(config, task, second, steps)

@@ -53,7 +53,7 @@ def test_balanced_batches_accumulate_in_short_epochs(here, folder):
 
 
 @pytest.mark.parametrize("clip_norm", [0.0, 0.6])
-@pytest.mark.parametrize("kinds", ["adamw,sequential,ignored", "sgd,cycle,ignored"])
+@pytest.mark.parametrize("kinds", ["adamw,sequential,ignored", "sgd,cycle,ignored", "declared,linear,all"])
 @pytest.mark.parametrize("method", [{"algorithm": "gossip"}, RING, RING | {"overlap": True}], ids=str)
 def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
     options = {**method, "log_every": 1, "optimizer": OptimizerConfig(clip_norm=clip_norm), "probe_every": 5}

@@ -192,6 +192,8 @@ def task(folder):
         ("optimizer=lambda model, lr: optim.LBFGS(model.parameters(), lr)", {}, "LBFGS needs a closure"),
         ("optimizer=lambda model, lr: optim.Adam(model.parameters())", {}, "ignores lr"),
         ("optimizer=lambda model, lr: optim.Adam([torch.ones(1)], lr)", {}, "only parameters of the model"),
+        ('optimizer=own_recipes.OPTIMIZERS["lion"]', {}, "whether Lion normalizes gradients"),
+        ('optimizer=own_recipes.OPTIMIZERS["lion"]', {"graph": "ring"}, "whether Lion normalizes gradients"),
         ("scheduler=lambda optimizer, steps: None", {}, "expected an LRScheduler"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.OneCycleLR(o, 0.1, steps)", {}, "ignores the optimizer's"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.ReduceLROnPlateau(o, 'max')", {}, "lower metric is better"),

@@ -124,7 +124,9 @@ class Backend(ABC):
     def _try_own_recipe(self) -> None:
         config = self._setup.config
         if OWN in (config.optimizer.name, config.lr.decay):
-            own_recipe.prepare(config, self.task, self.model, count_steps(config, self.task, self.replicas))
+            steps = count_steps(config, self.task, self.replicas)
+            uses_gain = bool(self._setup.algorithm.uses_gain) and self.replicas > 1
+            own_recipe.prepare(config, self.task, self.model, steps, uses_gain)
 
     def _step_loss(self, loss: Loss, backward: Callable[[Tensor], object] | None = None) -> Loss:
         """Return the function that computes the loss of a step, given that of a batch; see `accumulate`."""

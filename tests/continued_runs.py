@@ -65,6 +65,8 @@ class Net(nn.Sequential):
 class Own(torch.optim.Optimizer):
     '''Its state has a Python number, and tensors with fewer and more dimensions than their parameter.'''
 
+    normalizes_gradients = False
+
     def __init__(self, groups, lr):
         super().__init__(groups, {"lr": lr})
 

@@ -5,23 +5,22 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from typing import Any
 
 import numpy as np
 from torch import Tensor, nn
-from torch.func import functional_call
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from hvd_gossip.algorithms.compatibility import requires_closure
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule, is_linear, normalizes
+from hvd_gossip.sim.template import Template
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
-from hvd_gossip.utils.torch_internals import mark_step_as_called
+from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
 
 __all__ = ["OwnScheduler", "check_options", "hyperparameters", "local_optimizer", "prepare", "replica_optimizer"]
 
@@ -59,27 +58,26 @@ def local_optimizer(config: TrainConfig, task: Task, model: nn.Module, lr: float
     if config.optimizer.name != OWN:
         return create_optimizer(config.optimizer, model.parameters(), lr)
     assert task.optimizer is not None
+    hooks = count_hooks(model)
     with explained(f"task {config.task}: optimizer(model, lr) failed"):
         optimizer = task.optimizer(model, lr)
         if not isinstance(optimizer, Optimizer):
             raise SampleError(f"expected a torch.optim.Optimizer, but got {type(optimizer).__name__}.")
         if requires_closure(type(optimizer)):
             raise SampleError(f"{type(optimizer).__name__} needs a closure, which only your own script can give it.")
+        if "step" in vars(optimizer):
+            raise SampleError("the method step was replaced. Use a subclass, or register_step_pre_hook.")
+        if count_hooks(model) != hooks:
+            raise SampleError("it is called several times, so register hooks on parameters when the model is built.")
         if not set(model.parameters()).issuperset(parameters_of(optimizer)):
             raise SampleError("it must optimize only parameters of the model that it is given.")
     use_plain_numbers(optimizer)
     return optimizer
 
 
-class Caller(nn.Module):
-    """Lets `functional_call` run any function of a model."""
-
-    def __init__(self, model: nn.Module) -> None:
-        super().__init__()
-        self.model = model
-
-    def forward(self, function: Callable[[nn.Module], Optimizer]) -> Optimizer:
-        return function(self.model)
+def count_hooks(model: nn.Module) -> int:
+    """Return the number of hooks on the gradients of a model's parameters."""
+    return sum(len(tensor_hooks(parameter)) for parameter in model.parameters())
 
 
 def replica_optimizer(
@@ -88,10 +86,9 @@ def replica_optimizer(
     """Return the `local_optimizer` of a simulated replica, given its trained parameters in the model's order."""
     if config.optimizer.name != OWN:
         return create_optimizer(config.optimizer, parameters, lr)
-    caller = Caller(model)
-    names = [name for name, parameter in caller.named_parameters() if parameter.requires_grad]
-    build = partial(local_optimizer, config, task, lr=lr)
-    return functional_call(caller, dict(zip(names, parameters, strict=True)), build)
+    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+    with Template(model, trained).holding(parameters):
+        return local_optimizer(config, task, model, lr)
 
 
 def scheduler_of(config: TrainConfig, task: Task, optimizer: Optimizer, steps: int) -> LRScheduler:

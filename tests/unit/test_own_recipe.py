@@ -194,6 +194,8 @@ def task(folder):
         ("optimizer=lambda model, lr: optim.Adam([torch.ones(1)], lr)", {}, "only parameters of the model"),
         ('optimizer=own_recipes.OPTIMIZERS["lion"]', {}, "whether Lion normalizes gradients"),
         ('optimizer=own_recipes.OPTIMIZERS["lion"]', {"graph": "ring"}, "whether Lion normalizes gradients"),
+        ("optimizer=lambda m, lr: [o := optim.SGD(m.parameters(), lr), setattr(o, 'step', id)][0]", {}, "was replaced"),
+        ("optimizer=lambda m, lr: m.norm.bias.register_hook(abs) and optim.SGD(m.parameters(), lr)", {}, "hooks on"),
         ("scheduler=lambda optimizer, steps: None", {}, "expected an LRScheduler"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.OneCycleLR(o, 0.1, steps)", {}, "ignores the optimizer's"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.ReduceLROnPlateau(o, 'max')", {}, "lower metric is better"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from hvd_gossip.algorithms.compatibility import requires_closure
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule, is_linear, normalizes
+from hvd_gossip.sim.optimizers import OptimizerFactory
 from hvd_gossip.sim.template import Template
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.tasks.base import SampleError
@@ -22,7 +24,7 @@ from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
 from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
 
-__all__ = ["OwnScheduler", "check_options", "hyperparameters", "local_optimizer", "prepare", "replica_optimizer"]
+__all__ = ["OwnScheduler", "check_options", "hyperparameters", "local_optimizer", "prepare", "simulated_optimizers"]
 
 
 def check_options(config: TrainConfig, task: Task) -> None:
@@ -80,15 +82,17 @@ def count_hooks(model: nn.Module) -> int:
     return sum(len(tensor_hooks(parameter)) for parameter in model.parameters())
 
 
-def replica_optimizer(
-    config: TrainConfig, task: Task, model: nn.Module, lr: float, parameters: list[nn.Parameter]
-) -> Optimizer:
-    """Return the `local_optimizer` of a simulated replica, given its trained parameters in the model's order."""
+def simulated_optimizers(config: TrainConfig, task: Task, model: nn.Module, lr: float) -> OptimizerFactory:
+    """Return the function that builds the `local_optimizer` of a simulated replica from its trained parameters."""
     if config.optimizer.name != OWN:
-        return create_optimizer(config.optimizer, parameters, lr)
-    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-    with Template(model, trained).holding(parameters):
-        return local_optimizer(config, task, model, lr)
+        return partial(create_optimizer, config.optimizer, lr=lr)
+    template = Template(model, {name: value for name, value in model.named_parameters() if value.requires_grad})
+
+    def build(parameters: list[nn.Parameter]) -> Optimizer:
+        with template.holding(parameters):
+            return local_optimizer(config, task, model, lr)
+
+    return build
 
 
 def scheduler_of(config: TrainConfig, task: Task, optimizer: Optimizer, steps: int) -> LRScheduler:
@@ -130,8 +134,8 @@ def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_
     has_rule = has_tested_rule(first) or normalizes(first) or is_linear(first)
     if uses_gain and config.optimizer.name == OWN and not has_rule:
         raise ValueError(
-            f"task {config.task}: this method needs to know whether {type(first).__name__} normalizes gradients, as Adam "
-            "does. Set optimizer.normalizes_gradients to True or False in the task's function, or use --algorithm mean."
+            f"task {config.task}: this method needs to know whether {type(first).__name__} normalizes gradients, as "
+            "Adam does. Set optimizer.normalizes_gradients to True or False in the task, or use --algorithm mean."
         )
     if config.lr.decay == OWN:
         scheduler_of(config, task, first, steps)

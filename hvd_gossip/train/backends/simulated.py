@@ -36,7 +36,7 @@ from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.norms import NormRecorder, as_dense, total_norm
 from hvd_gossip.train.options import ClockConfig
-from hvd_gossip.train.own_recipe import replica_optimizer
+from hvd_gossip.train.own_recipe import simulated_optimizers
 from hvd_gossip.train.process_group import SingleProcess
 from hvd_gossip.train.recipe import peak_of
 from hvd_gossip.train.records.entries import Evaluation, Scores
@@ -70,7 +70,7 @@ class SimulatedBackend(Backend):
         self.sim = Simulator(
             self.model,
             n,
-            partial(replica_optimizer, config, self.task, self.model, peak_of(config.lr, n)),
+            simulated_optimizers(config, self.task, self.model, peak_of(config.lr, n)),
             self._step_loss(self.computation.loss, Tensor.backward),
             graph=setup.schedule,
             algorithm=setup.algorithm,

@@ -16,7 +16,9 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.train import adaptive_graph, config as configuration, setup
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.backends.task_model import model_of
-from hvd_gossip.train.options import ClockConfig, TrainConfig
+from hvd_gossip.train.optimizers import closest_builtin
+from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
+from hvd_gossip.train.own_recipe import local_optimizer, parameters_of
 
 __all__ = [
     "ada_graph",
@@ -112,7 +114,9 @@ class Spending:
         lengths = shard_lengths(config, n)
         self._steps = -(-sum(lengths) // len(lengths)) if self._method.asynchronous else max(lengths)
         options = configuration.folder_options(vars(config.data))
-        self._parameters = count_parameters(config.task, config.data.folder, self._config.model, **options)
+        is_own = self._config.optimizer.name == OWN
+        self._parameters, name = measure_model(config.task, config.data.folder, self._config.model, is_own, **options)
+        self._config.optimizer.name = name or self._config.optimizer.name
         self._ada_rule = adaptive_graph.choose_rule(self._config, n)
         self.epochs = self._config.epochs or 1
 
@@ -141,8 +145,13 @@ def shard_lengths(config: TrainConfig, n: int) -> list[int]:
 
 
 @lru_cache(maxsize=16)
-def count_parameters(name: str, folder: str | None, model: str | None, **options: Any) -> int:
-    """Return the number of parameters that are trained in a model of a task."""
+def measure_model(
+    name: str, folder: str | None, model: str | None, has_own_optimizer: bool, **options: Any
+) -> tuple[int, str | None]:
+    """Return the number of trained parameters in a task's model, and the `closest_builtin` of its own optimizer."""
     task = load_once(name, folder, **options)
-    built, _ = model_of(TrainConfig(task=name, model=model), task, torch.device("cpu"), Conventions())
-    return sum(parameter.numel() for parameter in built.parameters() if parameter.requires_grad)
+    config = TrainConfig(task=name, model=model, optimizer=OptimizerConfig(OWN if has_own_optimizer else "sgd"))
+    built, _ = model_of(config, task, torch.device("cpu"), Conventions())
+    optimizer = local_optimizer(config, task, built, task.recipe.lr)
+    count = sum(parameter.numel() for parameter in parameters_of(optimizer) if parameter.requires_grad)
+    return count, closest_builtin(optimizer) if has_own_optimizer else None

@@ -19,7 +19,7 @@ from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_li
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.train import config as configuration
-from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
+from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
 from hvd_gossip.utils import spec_string
 
 __all__ = ["delayed_part", "describe_machine", "machine_options", "mean_times", "on_machine"]
@@ -166,6 +166,8 @@ def timed_options(run: Run) -> TrainConfig:
     """
     options = {name: run.config[name] for name in (*TRAFFIC_OPTIONS, "epochs")}
     options["optimizer"] = OptimizerConfig(**known_options(OptimizerConfig, run.config["optimizer"]))
+    if options["optimizer"].name == OWN:
+        options["optimizer"].name = run.info.get("closest_optimizer")
     options["clock"] = clock_of(run)
     config = TrainConfig(**options)
     config = configuration.with_method(

@@ -24,7 +24,15 @@ from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
 from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
 
-__all__ = ["OwnScheduler", "check_options", "hyperparameters", "local_optimizer", "prepare", "simulated_optimizers"]
+__all__ = [
+    "OwnScheduler",
+    "check_options",
+    "hyperparameters",
+    "local_optimizer",
+    "parameters_of",
+    "prepare",
+    "simulated_optimizers",
+]
 
 
 def check_options(config: TrainConfig, task: Task) -> None:

@@ -33,6 +33,7 @@ from hvd_gossip.train.interruptions import (
     StoppedError,
     parse_interval,
 )
+from hvd_gossip.train.optimizers import closest_builtin
 from hvd_gossip.train.options import OWN
 from hvd_gossip.train.own_recipe import OwnScheduler, hyperparameters
 from hvd_gossip.train.process_group import from_first
@@ -454,8 +455,9 @@ class Trainer:
             self._algorithm,
             loaded_files(self.config.extension),
             self.backend.allreduce_backend,
-            self._peak_lr,
-            self._epoch_samples,
+            peak_lr=self._peak_lr,
+            epoch_samples=self._epoch_samples,
+            closest_optimizer=closest_builtin(self.backend.optimizer),
         )
 
     def _compare_inputs(self, origin: Path | None, done: int) -> None:

@@ -14,6 +14,7 @@ from plain_training import stopped_in_second_epoch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from hvd_gossip.cli.main import main
+from hvd_gossip.dbench import budgets, modelled_time, runs
 from hvd_gossip.dbench.experiment import to_arguments
 from hvd_gossip.train import run, setup
 from hvd_gossip.train.backends import sampling
@@ -171,6 +172,18 @@ def test_steps_without_labels_are_no_divergence(tmp_path, algorithm):
     run.simulate(config_of("adamw,linear,ignored", 4, tmp_path, data, algorithm=algorithm, log_every=1))
     assert any(math.isnan(record.get("step/loss", 0)) for record in RECORDS)
     assert all(0.5 < record["train_loss"] < 5 for record in log.read(tmp_path / "metrics.jsonl"))
+
+
+@pytest.mark.parametrize(("kinds", "builtin"), [(PLAIN, "adamw"), ("declared,linear,all", "sgd")])
+def test_dbench_models_the_traffic_of_the_tasks_optimizer(tmp_path, kinds, builtin):
+    own = config_of(kinds, 4, tmp_path / "own", **RING)
+    named = config_of(kinds, 4, tmp_path / "named", **RING, optimizer=OptimizerConfig(builtin, clip_norm=0.0))
+    own.optimizer.clip_norm = 0.0
+    named.lr.base = 0.01
+    assert budgets.Spending(own, 4, "bytes").within(3) == budgets.Spending(named, 4, "bytes").within(3)
+    times = [modelled_time.model_times(runs.read(run.simulate(config)))[0] for config in (own, named)]
+    assert times[0] == times[1]
+    assert times[0][-1] > 0
 
 
 FILE = """

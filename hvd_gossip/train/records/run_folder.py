@@ -244,10 +244,9 @@ def save_about(
     method: Algorithm | None = None,
     extension_files: dict[str, str] | None = None,
     allreduce_backend: str | None = None,
-    peak_lr: float | None = None,
-    epoch_samples: int | None = None,
+    **entries: Any,
 ) -> None:
-    """Write about.json, unless a run that is resumed has done so."""
+    """Write about.json with some further entries, unless a run that is resumed has done so."""
     # A run that failed before it saved anything starts again, perhaps with a corrected task file or extension.
     if has_begun(folder):
         return
@@ -274,8 +273,7 @@ def save_about(
         "extension": {"files": extension_files},
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
-        "peak_lr": peak_lr,
-        "epoch_samples": epoch_samples,
+        **entries,
         "simulated": is_simulated,
         "default_algorithm": AdaptiveGroups.name,
         "versions": {name: version for name, version in versions.items() if version is not None},

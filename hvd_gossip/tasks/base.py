@@ -180,8 +180,8 @@ def logits_of(outputs: Any) -> Any:
     """Return the entry or attribute `logits` of a model's outputs, the logits beside a loss, or else the outputs."""
     if isinstance(outputs, Mapping):
         return outputs.get("logits")
-    if type(outputs) is tuple and len(outputs) == 2 and all(isinstance(part, Tensor) for part in outputs):
-        smaller, larger = sorted(outputs, key=Tensor.dim)
+    if type(outputs) is tuple and len(outputs) > 1 and all(isinstance(part, Tensor) for part in outputs[:2]):
+        smaller, larger = sorted(outputs[:2], key=Tensor.dim)
         if smaller.dim() < larger.dim() and smaller.dim() <= 1:
             return larger
     return getattr(outputs, "logits", outputs)

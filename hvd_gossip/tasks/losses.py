@@ -28,24 +28,26 @@ def explained_loss(name: str, loss: Loss, outputs: Any, targets: Any) -> Tensor:
         return value.reshape(()) if value.dim() else value
 
 
-def own_loss(outputs: Any, has_read_labels: bool) -> Loss | None:
+def own_loss(outputs: Any, samples: int, has_read_labels: bool | None) -> Loss | None:
     """Return the function that takes a model's own loss from outputs like these, or None if they have none.
 
     Args:
-        outputs: for at least two samples, so that a single number is no prediction.
-        has_read_labels: whether the model has used the labels, so that one number per sample is no prediction either.
+        outputs: of one batch.
+        samples: its size. With more than one sample, a single number is no prediction.
+        has_read_labels: whether the model has used the labels, or None if there is no tensor of labels. If it has, one
+            number per sample is no prediction either.
 
     Example:
         >>> import torch
         >>> outputs = {"boxes": torch.tensor(1.0), "classes": torch.tensor([2.0])}
-        >>> own_loss(outputs, False)(outputs, None), own_loss(torch.zeros(2), False)
+        >>> own_loss(outputs, 2, None)(outputs, None), own_loss(torch.zeros(2), 2, False)
         (tensor(3.), None)
     """
 
     def is_loss(value: Any) -> bool:
         if not isinstance(value, Tensor) or not value.is_floating_point():
             return False
-        return value.numel() == 1 or (has_read_labels and value.dim() == 1)
+        return value.dim() == 0 or (value.dim() == 1 and bool(has_read_labels or len(value) == 1 < samples))
 
     if entry(outputs, "loss") is not None:
         return lambda outputs, _: total(entry(outputs, "loss"))
@@ -53,6 +55,9 @@ def own_loss(outputs: Any, has_read_labels: bool) -> Loss | None:
         are_losses = outputs and all(is_loss(value) or "loss" in str(key) for key, value in outputs.items())
         return whole_loss if are_losses else None
     if isinstance(outputs, tuple | list) and not hasattr(outputs, "logits"):
+        # Beside the predictions of a model that has not seen the labels, a number is only a part of the loss.
+        if has_read_labels is False:
+            return None
         # A list of single numbers has one prediction for each sample.
         places = [place for place, value in enumerate(outputs) if is_loss(value)]
         is_found = places and (isinstance(outputs, tuple) or len(places) < len(outputs))

@@ -155,6 +155,7 @@ OWN_LOSSES = {
     "per sample": "return dict(loss=each, logits=linear(x))",
     "bare per sample": "return each",
     "first of a tuple": "return each.mean().view(1), linear(x)",
+    "longer tuple": "return each.mean(), linear(x), None",
     "last of a tuple": "return linear(x), each.mean()",
     "dict of losses": "return dict(a=each.mean() / 4, b=each.mean() * 0.75)",
     "nested dict": "return dict(loss=dict(a=each / 2, b=each / 2), logits=linear(x))",
@@ -201,6 +202,7 @@ def test_a_wrapper_does_not_hide_the_name_of_the_labels(wrapper, others):
         ("data = TensorDataset(x, x[:, :1]); network = lambda: nn.Linear(2, 1)", "cross entropy needs logits"),
         (DICTS + model_with("return linear(x)[:, 0]", "x, **others"), "cross entropy needs logits"),
         (model_with("return dict(logits=linear(x), aux_loss=self.bias.sum())"), "'aux_loss' beside its predictions"),
+        (model_with("return linear(x), self.bias.sum()"), "the model returns no loss"),
         (model_with("return dict(a=linear(x).sum()) if self.training else list(x)"), "Give the Task a metric"),
         (
             "scale = torch.ones((), requires_grad=True); options['min_batch_size'] = 2\n"
@@ -208,11 +210,27 @@ def test_a_wrapper_does_not_hide_the_name_of_the_labels(wrapper, others):
             "1 tensors that require a gradient",
         ),
     ],
-    ids=["several labels", "regression", "labels are swallowed", "part of a loss", "no metric", "learnable tensor"],
+    ids=[
+        "several labels",
+        "regression",
+        "labels are swallowed",
+        "part of a loss",
+        "part in a tuple",
+        "no metric",
+        "learnable tensor",
+    ],
 )
 def test_a_loss_is_not_guessed(capsys, code, message):
     assert message in refusal(capsys, code)
     assert not Path("run").exists()
+
+
+def test_a_model_may_take_only_one_sample_or_its_labels_in_a_longer_tuple():
+    options = {"data.batch_size": 1, "epochs": 1}
+    expected = simulate(model_with("return linear(x)"), "plain", **options)[-1]
+    code = "data = TensorDataset(x, y, y); options['test_batch_size'] = 1"
+    model = model_with(f"x = x.view(1, 2); {CROSS_ENTROPY}return each, linear(x)", "x, labels")
+    assert losses(simulate(code + model, **options)[-1]) == pytest.approx(losses(expected), rel=1e-5)
 
 
 def test_a_misspelled_key_gets_a_warning_in_spite_of_kwargs():

@@ -27,7 +27,7 @@ from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, t
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.entries import Scores, check_metric
 from hvd_gossip.train.setup import Setup
-from hvd_gossip.utils.batches import LABEL_NAMES, Arguments, call_model, keywords_for, on_device, signature_of
+from hvd_gossip.utils.batches import LABEL_NAMES, Arguments, call_model, keywords_for, signature_of, tensors_of
 
 __all__ = ["converted", "describe_call", "evaluation_title", "fit_task", "other_form", "title_of", "training_title"]
 
@@ -105,8 +105,8 @@ class Pass(NamedTuple):
 
 
 @torch.no_grad()
-def fit_task(model: nn.Module, setup: Setup, device: torch.device) -> Task:
-    """Return the task with the form of batches, the losses and the metric that apply to its model.
+def fit_task(model: nn.Module, setup: Setup, device: torch.device) -> tuple[Task, int]:
+    """Return the task with the batches, losses and metric that apply to its model, and a batch size that works.
 
     Raises:
         ValueError: model, samples, loss and metric do not fit each other.
@@ -127,7 +127,7 @@ def fit_task(model: nn.Module, setup: Setup, device: torch.device) -> Task:
     with trial(model, device), test.observer.watching():
         warn_of_repeated_values(task, test, title_of(config))
     warn_of_unused_entries(model, training, test, title_of(config))
-    return task
+    return task, training.samples
 
 
 def choose_form(model: nn.Module, setup: Setup, device: torch.device) -> tuple[Task, Pass, Pass]:
@@ -151,27 +151,39 @@ def choose_form(model: nn.Module, setup: Setup, device: torch.device) -> tuple[T
 
 def fit_losses(model: nn.Module, config: TrainConfig, device: torch.device, task: Task) -> tuple[Task, Pass, Pass]:
     """Return the task with its losses for training and evaluation, and a pass in either mode."""
-    # A single sample could not tell a loss from a prediction.
-    size = max(2, task.min_batch_size, config.data.batch_size or 1)
-    with explained(training_title(config)):
-        batch = training_batch(task, size, device)
     is_default = task.loss is F.cross_entropy
-    with explained(training_title(config) + describe_call(batch[0])), trial(model, device):
-        training = run(model.train(), batch, size)
-        if is_default:
-            task = dataclasses.replace(task, loss=partial(explained_loss, config.task, default_loss(training)))
-        with training.observer.watching():
-            task.loss(training.outputs, training.targets)
-    indices = first_test_batch(task, device).indices
-    indices *= 2 if len(indices) == 1 else 1
+    # One sample could not tell a loss from a prediction, and a whole batch may fit a GPU only with autocast.
+    size = max(2, task.min_batch_size)
+    try:
+        task, training = fit_training(model, config, device, task, size)
+    except SampleError:
+        if config.data.batch_size in (None, size):
+            raise
+        task, training = fit_training(model, config, device, task, config.data.batch_size or 1)
+    inputs, targets, indices = first_test_batch(task, device)
     with explained(evaluation_title(config)), trial(model, device):
-        test = run(model.eval(), on_device(task.test.__getitems__(indices), device), len(indices))
+        test = run(model.eval(), (inputs, targets), len(indices))
         if task.test_loss == "same":
             loss = default_test_loss(training, test) if is_default else own_test_loss(task.loss, training, test)
             task = dataclasses.replace(task, test_loss=loss)
     if callable(task.test_loss) and task.test_loss is not task.loss:
         task = dataclasses.replace(task, test_loss=partial(explained_loss, config.task, task.test_loss))
     return task, training, test
+
+
+def fit_training(
+    model: nn.Module, config: TrainConfig, device: torch.device, task: Task, size: int
+) -> tuple[Task, Pass]:
+    """Return the task with its training loss, and a pass over this many samples."""
+    with explained(training_title(config)):
+        batch = training_batch(task, size, device)
+    with explained(training_title(config) + describe_call(batch[0])), trial(model, device):
+        training = run(model.train(), batch, size)
+        if task.loss is F.cross_entropy:
+            task = dataclasses.replace(task, loss=partial(explained_loss, config.task, default_loss(training)))
+        with torch.enable_grad(), training.observer.watching():
+            task.loss(training.outputs, training.targets)
+    return task, training
 
 
 def run(model: nn.Module, batch: Batch, samples: int) -> Pass:
@@ -183,8 +195,14 @@ def run(model: nn.Module, batch: Batch, samples: int) -> Pass:
     with torch.set_grad_enabled(model.training), warnings.catch_warnings(), observer.watching():
         warnings.simplefilter("ignore")
         outputs = call_model(model, model, inputs)
-    has_read_labels = observer.has_read(labels_of(targets))
-    return Pass(inputs, outputs, targets, samples, observer, own_loss(outputs, has_read_labels))
+    labels = labels_of(targets)
+    has_read_labels = None
+    if isinstance(labels, Tensor):
+        # In a longer tuple, the model's labels are a copy of the target.
+        arguments = tensors_of(inputs.values[1:]) if isinstance(inputs, Arguments) else []
+        copies = [tensor for tensor in arguments if tensor.dtype == labels.dtype and tensor.equal(labels)]
+        has_read_labels = any(map(observer.has_read, (labels, *copies)))
+    return Pass(inputs, outputs, targets, samples, observer, own_loss(outputs, samples, has_read_labels))
 
 
 def default_loss(training: Pass) -> Loss:
@@ -197,7 +215,7 @@ def default_loss(training: Pass) -> Loss:
             f"the model returns {partial_losses[0]!r} beside its predictions, but no 'loss'. Add that entry, or give "
             "the Task a loss(outputs, targets)."
         )
-    if not is_classifier(training.outputs, training.targets):
+    if type(training.outputs) is tuple or not is_classifier(training.outputs, training.targets):
         raise SampleError(
             "the model returns no loss, and cross entropy needs logits of shape [samples, classes, ...] with labels "
             "that are classes or probabilities. Add the entry 'labels' to a dict, or give the Task a "
@@ -238,7 +256,7 @@ def fit_weight(task: Task, training: Pass, test: Pass) -> BatchWeight:
         test.outputs, test.targets
     )
     classes = logits_of(test.outputs).shape[1] if has_accuracy else None
-    for each in (training, test):
+    for each in (test, training):
         if (labels := integer_labels(each.targets)) is None:
             continue
         for seen, ignore_index in each.observer.classifications:

@@ -59,8 +59,8 @@ def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
     if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
     if is_user_task(config.task):
-        task = fit_task(model, setup._replace(task=task), device)
-        check_all_trained(model, task, config, device)
+        task, trial_size = fit_task(model, setup._replace(task=task), device)
+        check_all_trained(model, task, config, device, trial_size)
         task = dataclasses.replace(task, min_batch_size=smallest_batch(setup._replace(task=task), model, device))
         warn_of_own_generator(task, config)
     if (size := config.data.batch_size or 1) < task.min_batch_size:
@@ -188,10 +188,10 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
     return min(2, setup.config.data.batch_size or 1) if is_doubtful else 1
 
 
-def check_all_trained(model: nn.Module, task: Task, config: TrainConfig, device: torch.device) -> None:
+def check_all_trained(model: nn.Module, task: Task, config: TrainConfig, device: torch.device, size: int) -> None:
     """Check that the loss depends on no learnable tensor outside the model, such as a parameter of a loss module."""
     own = set(model.parameters())
-    batch = training_batch(task, max(2, task.min_batch_size, config.data.batch_size or 1), device)
+    batch = training_batch(task, size, device)
     observer = Observer()
     leaves = []
     for _ in range(2):

@@ -235,7 +235,8 @@ def score(value: float | None, higher_is_better: bool) -> float:
 
 def validation_score(record: Mapping[str, Any], metric: Mapping[str, Any], by: str) -> float:
     """Return the score of the averaged model by "loss" or "metric"; the latter often ties on few samples."""
-    if by == "metric":
+    # A detector has no loss in evaluation mode.
+    if by == "metric" or "loss" not in record:
         return score(record.get(metric["name"]), metric["higher_is_better"])
     return score(record.get("test_loss" if metric["name"] == "loss" else "loss"), higher_is_better=False)
 

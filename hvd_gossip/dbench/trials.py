@@ -19,7 +19,8 @@ from hvd_gossip.train.backends import device as devices, evaluation
 from hvd_gossip.train.backends.computation import Computation
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
-from hvd_gossip.train.backends.task_model import build_model, training_batch
+from hvd_gossip.train.backends.task_model import build_model
+from hvd_gossip.train.backends.trial_passes import training_batch
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 
 __all__ = ["Trial", "Trials"]

@@ -186,6 +186,12 @@ def test_dbench_models_the_traffic_of_the_tasks_optimizer(tmp_path, kinds, built
     assert times[0][-1] > 0
 
 
+def test_a_search_without_a_test_loss_goes_by_the_metric():
+    metric = {"name": "error", "higher_is_better": False}
+    better, worse = (runs.validation_score({"error": error}, metric, by="loss") for error in (0.1, 0.2))
+    assert better > worse
+
+
 FILE = """
 import dataclasses, own_recipes, torch
 from torch import optim

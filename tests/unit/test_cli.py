@@ -78,7 +78,7 @@ def ended(capsys: pytest.CaptureFixture, *argv: str) -> tuple[Any, str, str]:
         (["train", "--lr.base", "-0.1"], ["lr.base must be a positive number, but got -0.1\n"]),
         (["train", "--lr.base", "nan"], ["lr.base must be a positive number, but got nan\n"]),
         (["train", "--data.workers", "-2"], ["data.workers must be a non-negative integer, but got -2\n"]),
-        (["train", "--lr.decay", "cosin"], ["lr.decay must be one of cosine, step, none, but got cosin\n"]),
+        (["train", "--lr.decay", "cosin"], ["lr.decay must be one of auto, cosine, step, none, task, but got cosin\n"]),
         (
             ["train", "--optimizer.nesterov", "perhaps"],
             ["optimizer.nesterov must be true or false, but got perhaps\n"],

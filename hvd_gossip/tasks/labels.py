@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor
 
+from hvd_gossip.utils.accelerator import to_device
 from hvd_gossip.utils.batches import LABEL_NAMES
 
 __all__ = ["LABELS", "BatchWeight", "integer_labels", "labels_of"]
@@ -39,6 +40,7 @@ class BatchWeight:
         ignore_index: the label that counts for nothing.
         shift: the number of leading labels in each row that are not predicted, which is 1 in a causal language model.
         classes: if this is given, labels that are negative or not below it count for nothing either.
+        class_weights: how much a label of each class counts, or None for 1.
 
     Example:
         >>> import torch
@@ -49,6 +51,7 @@ class BatchWeight:
     ignore_index: int = -100
     shift: int = 0
     classes: int | None = None
+    class_weights: Tensor | None = field(default=None, compare=False)
 
     def counts(self, labels: Tensor) -> Tensor:
         """Return for each predicted label whether it counts."""
@@ -59,4 +62,10 @@ class BatchWeight:
     def __call__(self, targets: Any, samples: int) -> Tensor | int:
         """Return the weight of a batch, given what its loss gets as targets. This does not wait for a GPU."""
         labels = integer_labels(targets)
-        return samples if labels is None else self.counts(labels).sum()
+        if labels is None:
+            return samples
+        counts = self.counts(labels)
+        if self.class_weights is None:
+            return counts.sum()
+        weights = to_device(self.class_weights, labels.device)
+        return (weights[labels[..., self.shift :].where(counts, 0)] * counts).sum()

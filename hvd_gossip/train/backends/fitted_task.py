@@ -116,7 +116,7 @@ def fit_task(model: nn.Module, setup: Setup, device: torch.device) -> tuple[Task
     with explained(evaluation_title(config) + describe_call(test.inputs)), trial(model, device):
         if task.metric is ACCURACY and setup.conventions.fits_metric:
             task = dataclasses.replace(task, metric=default_metric(task, test))
-        if task.batch_weight == BatchWeight():
+        if task.batch_weight.class_weights is None and task.batch_weight == BatchWeight():
             task = dataclasses.replace(task, batch_weight=fit_weight(task, training, test))
         scores = try_metrics(model, task, test, device)
     model.train()
@@ -259,12 +259,13 @@ def fit_weight(task: Task, training: Pass, test: Pass) -> BatchWeight:
     for each in (test, training):
         if (labels := integer_labels(each.targets)) is None:
             continue
-        for seen, ignore_index in each.observer.classifications:
+        for seen, ignore_index, class_weights in each.observer.classifications:
             count = int((seen != ignore_index).sum())
             weights = [BatchWeight(ignore_index, shift, classes) for shift in range(min(2, labels.dim()))]
             # An auxiliary loss has other labels.
             if fitting := [weight for weight in weights if weight(labels, each.samples) == count]:
-                return fitting[0]
+                on_cpu = None if class_weights is None else class_weights.detach().to("cpu", torch.float64)
+                return dataclasses.replace(fitting[0], class_weights=on_cpu)
     return BatchWeight(classes=classes)
 
 

@@ -52,13 +52,13 @@ class Observer(TorchFunctionMode):
     """Notes what the user's code passes to the functions of PyTorch inside `watching`.
 
     Attributes:
-        classifications: the integer labels and the `ignore_index` of each call of `cross_entropy` and `nll_loss`.
+        classifications: the integer labels, `ignore_index` and `weight` of each `cross_entropy` and `nll_loss`.
         takes_gradients: whether the code calls `torch.autograd.grad` itself.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.classifications: list[tuple[Tensor, int]] = []
+        self.classifications: list[tuple[Tensor, int, Tensor | None]] = []
         self.takes_gradients = False
         self._read: set[int] = set()
 
@@ -80,6 +80,8 @@ class Observer(TorchFunctionMode):
         if isinstance(result, Tensor) or getattr(function, "__name__", "") not in ABOUT_SHAPES:
             self._read.update(map(id, tensors_of((args, kwargs))))
         if function in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point():
-            self.classifications.append((args[1], kwargs.get("ignore_index", -100)))
+            # A loss that reduces by itself may divide by anything.
+            weight = kwargs.get("weight") if kwargs.get("reduction", "mean") == "mean" else None
+            self.classifications.append((args[1], kwargs.get("ignore_index", -100), weight))
         self.takes_gradients |= function is torch.autograd.grad
         return result

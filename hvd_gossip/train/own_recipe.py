@@ -23,6 +23,7 @@ from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
 from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "OwnScheduler",
@@ -127,8 +128,8 @@ def use_plain_numbers(optimizer: Optimizer) -> None:
                 options[name] = value.item()
 
 
-def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_gain: bool) -> None:
-    """Try the task's functions, and freeze the parameters that its optimizer leaves out.
+def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_gain: bool) -> list[str]:
+    """Try the task's functions. Freeze the parameters that its optimizer leaves out, and return their names.
 
     Raises:
         ValueError: A function fails, or ignores the learning rate, so that a search for one would compare equal runs.
@@ -153,8 +154,11 @@ def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_
             f"task {config.task}: scheduler(optimizer, steps) ignores the optimizer's learning rate. Take the peak "
             "from its param_groups, and set it in Recipe.lr."
         )
-    for parameter in set(model.parameters()) - parameters_of(first):
+    optimized = parameters_of(first)
+    omitted = {name: p for name, p in model.named_parameters() if p.requires_grad and p not in optimized}
+    for parameter in omitted.values():
         parameter.requires_grad_(False)
+    return list(omitted)
 
 
 def rates_of(optimizer: Optimizer) -> list[Any]:
@@ -166,7 +170,8 @@ def hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
     """Return the class of an optimizer and the options of its groups, by dotted names."""
     values: dict[str, Any] = {"optimizer.class": type(optimizer).__name__}
     for index, group in enumerate(optimizer.param_groups):
-        names = [name for name in optimizer.defaults if name != "lr" and group.get(name) is not None]
+        # A scheduler has changed "lr".
+        names = [name for name in ("initial_lr", *optimizer.defaults) if name != "lr" and group.get(name) is not None]
         values |= {f"optimizer.group{index}.{name}": group[name] for name in names}
     return values
 
@@ -189,7 +194,9 @@ class OwnScheduler:
         self, config: TrainConfig, task: Task, optimizer: Optimizer, steps: int, factor: Callable[[int], float]
     ) -> None:
         self._optimizer = optimizer
+        self._task = config.task
         self._steps = steps
+        self._has_warned = False
         self._factor = factor
         self._first_factor = factor(0)
         self._is_limit = config.lr.scaling == "effective"
@@ -219,7 +226,8 @@ class OwnScheduler:
     def _step(self, *score: float) -> None:
         # Many schedulers derive a learning rate from the last one, which must be theirs, without our factor.
         self._write(self._rates)
-        self._scheduler.step(*score)
+        with explained(f"the scheduler of task {self._task} failed after {len(self._history)} of {self._steps} steps"):
+            self._scheduler.step(*score)
         use_plain_numbers(self._optimizer)
         self._rates = self._read()
 
@@ -234,6 +242,18 @@ class OwnScheduler:
             self._write(min(rate, factor * peak) for rate, peak in zip(self._rates, self._peaks, strict=True))
         else:
             self._write(factor * rate for rate in self._rates)
+
+    def warn_if_stopped(self) -> None:
+        """Warn once if the learning rate has ended at 0 before the run, as that of a scheduler in epochs does."""
+        if self._has_warned or len(self._history) < 3 or any((*self._rates, self._history[-2])):
+            return
+        last = max((step for step, rate in enumerate(self._history) if rate), default=None)
+        if last is not None:
+            self._has_warned = True
+            warn_user(
+                f"The scheduler of task {self._task} has kept the learning rate at 0 since step {last + 1} of "
+                f"{self._steps}. It takes a step after each step of the optimizer, and not after each epoch."
+            )
 
     def score_of(self, record: Mapping[str, Any]) -> float | None:
         """Return the metric in an epoch's record if the scheduler's mode fits it, and otherwise the test loss."""

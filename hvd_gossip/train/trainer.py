@@ -248,8 +248,9 @@ class Trainer:
         if self._divergence.is_in(record):
             self._end_diverged(epoch)
         self._divergence.warn_of_epoch(record)
-        if isinstance(scheduler := self.state.lr_scheduler, OwnScheduler) and scheduler.follows_scores:
+        if isinstance(scheduler := self.state.lr_scheduler, OwnScheduler):
             scheduler.follow([scheduler.score_of(record)])
+            self.group.warn_on_rank_0(scheduler.warn_if_stopped)
         self._end_epoch(record, begin, evaluation)
 
     def _end_epoch(self, record: dict[str, Any], begin: float, evaluation: float) -> None:
@@ -441,6 +442,9 @@ class Trainer:
         self._describe_computation()
         self._recorder.say(self.backend.describe_method())
         self._recorder.say(f"peak learning rate {self._peak_lr:.3g} ({self._lr_reason})")
+        if omitted := self.backend.omitted:
+            names = ", ".join(omitted[:3]) + ", …" * (len(omitted) > 3)
+            self._recorder.say(f"{len(omitted)} tensors are frozen, because the optimizer leaves them out: {names}")
         record_data(self.folder, self.task)
         if self.task.summary is not None:
             # These lines are no progress display: the logs of an experiment's runs need them too.

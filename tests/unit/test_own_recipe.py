@@ -218,6 +218,7 @@ def task(folder):
         ("scheduler=lambda optimizer, steps: None", {}, "expected an LRScheduler"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.OneCycleLR(o, 0.1, steps)", {}, "ignores the optimizer's"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.ReduceLROnPlateau(o, 'max')", {}, "lower metric is better"),
+        ("scheduler=lambda o, _: optim.lr_scheduler.OneCycleLR(o, o.defaults['lr'], 2)", {}, "after 3 of 12 steps"),
         ("log=lambda record: record['step']", {}, "log(record) failed: KeyError"),
         ("recipe=Recipe(weight_decay=0.1)", {}, "Recipe.weight_decay has no effect"),
         ("recipe=Recipe(warmup_epochs=0.1)", {}, "Recipe.warmup_epochs has no effect"),
@@ -239,6 +240,32 @@ def test_mistakes_get_one_line_before_training(tmp_path, capsys, change, options
     [line] = capsys.readouterr().err.splitlines()
     assert message in line
     assert not log.read(tmp_path / "run" / "metrics.jsonl")
+
+
+def simulate_file(tmp_path, change, *options):
+    (tmp_path / "own.py").write_text(FILE.format(change))
+    main(["simulate", "-n", "1", "--task", str(tmp_path / "own.py"), "--run", str(tmp_path / "run"), *options])
+
+
+def test_class_weights_count_in_accumulation_and_in_the_test_loss(tmp_path):
+    change = "loss=torch.nn.CrossEntropyLoss(torch.logspace(-1, 1, 7)), test_batch_size={}"
+    for size, accumulation in ((8, 1), (2, 4)):
+        (tmp_path / str(size)).mkdir()
+        options = to_arguments({"data.batch_size": size, "data.accumulation": accumulation})
+        simulate_file(tmp_path / str(size), change.format(size), *options)
+    torch.testing.assert_close(weights(tmp_path / "2/run"), weights(tmp_path / "8/run"), rtol=0, atol=1e-5)
+    parts, whole = (log.read(tmp_path / size / "run/metrics.jsonl")[-1]["loss"] for size in "28")
+    assert parts == pytest.approx(whole, rel=1e-5)
+
+
+def test_a_run_tells_of_omitted_parameters_and_of_a_scheduler_in_epochs(tmp_path, capsys):
+    change = "optimizer=own_recipes.by_name, scheduler=lambda o, steps: optim.lr_scheduler.PolynomialLR(o, 3)"
+    with pytest.warns(UserWarning, match="has kept the learning rate at 0 since step 3 of 12") as caught:
+        simulate_file(tmp_path, change)
+    assert len(caught) == 1
+    assert (
+        "2 tensors are frozen, because the optimizer leaves them out: norm.weight, norm.bias" in capsys.readouterr().out
+    )
 
 
 def test_the_stored_options_resume_the_run(tmp_path):

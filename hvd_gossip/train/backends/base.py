@@ -71,6 +71,7 @@ class Backend(ABC):
         task: with the defaults that depend on the model.
         computation: its precision, memory format and compilation.
         loader: reads all batches of this process.
+        omitted: the parameters that are frozen because the task's optimizer leaves them out.
         epoch_samples: the number of samples in an epoch of all replicas.
         steps_per_epoch: until the last replica has used its shard.
         optimizer: where the learning rate is set.
@@ -108,7 +109,7 @@ class Backend(ABC):
         self.task = self._setup.task
         self.epoch_samples = setup.epoch_samples or len(self.task.train)
         self._accumulates = (setup.config.data.accumulation or 1) > 1
-        group.run_collectively(self._try_own_recipe)
+        self.omitted: list[str] = group.run_collectively(self._try_own_recipe)
         oldest = min(group.allgather(capability(device)))
         self.computation: Computation = group.run_collectively(lambda: self._build_computation(oldest))
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
@@ -121,12 +122,13 @@ class Backend(ABC):
         self._died: list[dict[str, Any]] = []
         self._replacements: list[dict[str, Any]] = []
 
-    def _try_own_recipe(self) -> None:
+    def _try_own_recipe(self) -> list[str]:
         config = self._setup.config
-        if OWN in (config.optimizer.name, config.lr.decay):
-            steps = count_steps(config, self.task, self.replicas)
-            uses_gain = bool(self._setup.algorithm.uses_gain) and self.replicas > 1
-            own_recipe.prepare(config, self.task, self.model, steps, uses_gain)
+        if OWN not in (config.optimizer.name, config.lr.decay):
+            return []
+        steps = count_steps(config, self.task, self.replicas)
+        uses_gain = bool(self._setup.algorithm.uses_gain) and self.replicas > 1
+        return own_recipe.prepare(config, self.task, self.model, steps, uses_gain)
 
     def _step_loss(self, loss: Loss, backward: Callable[[Tensor], object] | None = None) -> Loss:
         """Return the function that computes the loss of a step, given that of a batch; see `accumulate`."""

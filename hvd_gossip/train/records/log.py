@@ -36,6 +36,9 @@ from hvd_gossip.utils.text_files import open_text
 
 __all__ = ["Log", "Recorder", "copy_records", "describe_sample", "finite", "read"]
 
+BUILTIN_OPTIONS = ("optimizer.momentum", "optimizer.nesterov", "optimizer.weight_decay")
+"""They do not describe a task's own optimizer."""
+
 
 def finite(value: Any) -> Any:
     """Return a value with NaN and infinity as None, for JSON has neither."""
@@ -125,7 +128,9 @@ class Log:
             text = f"epochs {done + 1} to {len(records)} have no checkpoint and will be repeated"
             print(f"{folder}: {text}; their records are kept in {copy.name}", file=sys.stderr, flush=True)
         write_records(self.path, records[:done])
-        values = configuration.flat(configuration.nested(config)) | hyperparameters
+        values = configuration.flat(configuration.nested(config))
+        if hyperparameters:
+            values = {name: value for name, value in values.items() if name not in BUILTIN_OPTIONS} | hyperparameters
         self._callback = task.log or (lambda record: None)
         with explained(f"task {config.task}: log(record) failed"):
             self._callback({"config": values})

@@ -46,6 +46,8 @@ def task(folder):
 def in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
+    # Tests look at the task's module, which gets another name if an earlier test has left one of this name.
+    monkeypatch.delitem(sys.modules, "own", raising=False)
     # An edit within a second would otherwise find the compiled file.
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
 

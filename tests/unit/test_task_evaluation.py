@@ -23,9 +23,7 @@ CROSS_ENTROPY = "each = nn.functional.cross_entropy(linear(x), labels, reduction
 
 def merged():
     """Return the task file's module, its saved model in evaluation mode, and the record of that."""
-    # The file gets another name if an earlier test has left a module of its own name.
-    modules = filter(None, map(sys.modules.get, ("own", "hvd_gossip_task_own")))
-    own = next(module for module in modules if Path(module.__file__) == Path("own.py").resolve())
+    own = sys.modules["own"]
     model = own.network().eval()
     model.load_state_dict(torch.load("run/merged.pt"))
     return own, model.requires_grad_(False), json.loads(Path("run/merged.json").read_text())

@@ -27,7 +27,7 @@ from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.exchange import RankNetwork
-from hvd_gossip.mean_gradients.reducer import Reducer
+from hvd_gossip.mean_gradients.reducer import Receiver, Reducer
 from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
 from hvd_gossip.utils.profiling import profile_range
@@ -235,10 +235,10 @@ class Agreement:
         # If a mean was taken while this rank waited for others, these are its gradients before that.
         self._set_aside: list[Tensor | None] | None = None
 
-    def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
-        """Take a gradient from a backward pass."""
+    def begin_pass(self, passes_per_step: int) -> Receiver:
+        """Return the function that takes the gradients of a backward pass."""
         self._has_new_gradient = True
-        self.reducer.add_gradient(parameter, passes_per_step)
+        return self.reducer.begin_pass(passes_per_step)
 
     def discard(self) -> None:
         """Note that the script resets the gradients."""

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from itertools import compress
+from operator import eq
 
 import torch
 from torch import Tensor
@@ -23,7 +25,7 @@ from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.horovod_rounds import HorovodRounds
-from hvd_gossip.mean_gradients.reducer import Reducer
+from hvd_gossip.mean_gradients.reducer import Receiver, Reducer
 from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.utils.profiling import profile_range
 
@@ -67,7 +69,7 @@ class Baseline(ABC):
         self._parameters = list(parameters)
         self._network = network
         self._factor = factor
-        # By the id of a parameter: its last mean, until a backward pass has replaced that tensor.
+        # The last mean of each parameter, by index. Holding it keeps other tensors from getting its address.
         self._means: dict[int, Tensor] = {}
 
     @abstractmethod
@@ -78,11 +80,10 @@ class Baseline(ABC):
     def close(self) -> None:
         """End a round that is open, and free the communicators, on all ranks together."""
 
-    def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
-        """Take a gradient from a backward pass."""
-        if not self._has_last_mean(parameter):
-            self._means.pop(id(parameter), None)
-        self._reducer.add_gradient(parameter, passes_per_step)
+    def begin_pass(self, passes_per_step: int) -> Receiver:
+        """Return the function that takes the gradients of a backward pass."""
+        self._forget_replaced_means()
+        return self._reducer.begin_pass(passes_per_step)
 
     def discard(self) -> None:
         """Note that the script resets the gradients."""
@@ -107,23 +108,28 @@ class Baseline(ABC):
             self._release_gradients()
             reducer.commit(kinds, 0, self._ranks, self._factor)
         reducer.check_edits(may_edit)
-        self._means = {id(p): p.grad.detach() for p in self._parameters if p.grad is not None and not p.grad.is_sparse}
+        gradients = self._dense_gradients(range(len(self._parameters)))
+        self._means = dict(zip(gradients, map(Tensor.detach, gradients.values()), strict=True))
         return extremes(means), overflow
 
-    def _has_last_mean(self, parameter: Tensor) -> bool:
-        """Return whether the gradient still lies where the last mean was written, as with `set_to_none=False`."""
-        mean = self._means.get(id(parameter))
-        gradient = parameter.grad
-        if mean is None or gradient is None or gradient.layout != torch.strided:
-            return False
-        return gradient.data_ptr() == mean.data_ptr()
+    def _dense_gradients(self, indices: Iterable[int]) -> dict[int, Tensor]:
+        gradients = {index: self._parameters[index].grad for index in indices}
+        return {index: g for index, g in gradients.items() if g is not None and g.layout is torch.strided}
+
+    def _forget_replaced_means(self) -> None:
+        """Keep only the means whose memory is still that of the gradient, as with `set_to_none=False`."""
+        gradients = self._dense_gradients(self._means)
+        means = [self._means[index] for index in gradients]
+        are_kept = map(eq, map(Tensor.data_ptr, gradients.values()), map(Tensor.data_ptr, means))
+        self._means = dict(compress(zip(gradients, means, strict=True), are_kept))
 
     def _release_gradients(self) -> None:
         """Let the mean go into new tensors, since a script may have kept its local gradients or assigned its own."""
-        for parameter in self._parameters:
+        self._forget_replaced_means()
+        for index, parameter in enumerate(self._parameters):
             gradient = parameter.grad
             # Optimizers such as AdaHessian differentiate the gradients of `backward(create_graph=True)` again.
-            if gradient is not None and not gradient.requires_grad and not self._has_last_mean(parameter):
+            if gradient is not None and not gradient.requires_grad and index not in self._means:
                 parameter.grad = None
         self._means = {}
 

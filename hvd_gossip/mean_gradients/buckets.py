@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -24,6 +25,8 @@ PEERS_PER_SCALE = 8
 MAX_SCALE = 4
 MIN_DIRECT_LENGTH = 1 << 17
 """Copying so many values takes a CPU about as long as one more call of a kernel."""
+
+kind_of = attrgetter("shape", "dtype", "device")
 
 
 def scale_for(peers: int, is_nccl: bool = False) -> int:
@@ -78,7 +81,7 @@ class Buckets:
         self._part = part
         self._min_scale = min_scale
         self._zeros: dict[tuple[int, int], Tensor] = {}
-        self._forms = [(slot.shape, *self._layout.kinds[slot.buffer]) for slot in self._layout.slots]
+        self._kinds = list(map(kind_of, self.parameters))
         self._converted: tuple[int, Tensor] | None = None
         self.cut(scale)
 
@@ -106,10 +109,9 @@ class Buckets:
                 bounds.append(begin)
         return [Bucket(buffer, begin, end, find_parts(spans, begin, end)) for end, begin in pairwise(bounds)]
 
-    def fits(self, index: int) -> bool:
-        """Return whether a parameter still has the shape, the dtype and the device that it had."""
-        parameter = self.parameters[index]
-        return (parameter.shape, parameter.dtype, parameter.device) == self._forms[index]
+    def fit(self, indices: Sequence[int]) -> bool:
+        """Return whether some parameters still have their planned shapes, dtypes and devices."""
+        return [kind_of(self.parameters[index]) for index in indices] == [self._kinds[index] for index in indices]
 
     def memory_for(self, bucket: Bucket) -> Tensor:
         """Return a vector for the real numbers of a bucket.
@@ -185,7 +187,7 @@ class Buckets:
         """Return whether the memory of a gradient is like that from `allocate`."""
         if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_neg():
             return False
-        dtype = self._forms[index][1]
+        dtype = self._kinds[index][1]
         if dtype.is_complex and gradient.is_conj():
             return False
         slot = self.slots[index]

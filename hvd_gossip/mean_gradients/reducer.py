@@ -10,6 +10,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import filterfalse
 from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
@@ -23,7 +24,7 @@ from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Bucket, Buckets
 from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 
-__all__ = ["Reducer", "is_sampled"]
+__all__ = ["Receiver", "Reducer", "is_sampled"]
 
 BUCKET_PART = 0.2
 """The part of the gradients in a bucket. The last one travels after the backward pass."""
@@ -32,6 +33,9 @@ MAX_PAUSE = 256
 SAMPLED_EVERY = 64
 REORDERED_EVERY = 128
 """After so many rounds, and after the first, the buckets are sorted by the order in which they were filled."""
+
+Receiver = Callable[[Tensor], None]
+"""Is called with each parameter as soon as a backward pass has accumulated its gradient."""
 
 
 class Sender(Protocol):
@@ -60,18 +64,18 @@ class Reducer(Generic[SenderT]):
     """Averages the gradients of some parameters. All ranks create it together.
 
     Args:
-        world: the ranks.
-        parameters: by their positions in the optimizer.
-        network: carries the gradients.
-        create_rounds: returns what sends the buckets.
-        part: the part of the gradients in a bucket, instead of the one that suits the network.
-        min_scale: as for `Buckets`.
+        world: The ranks.
+        parameters: The parameters, by their positions in the optimizer.
+        network: Carries the gradients.
+        create_rounds: Returns the object that sends the buckets.
+        part: The fraction of the gradients in one bucket (default: a fraction that suits the network).
+        min_scale: See `Buckets`.
 
     Attributes:
-        buckets: in which the gradients travel.
-        rounds: sends them.
-        changed: the indices of the gradients whose fingerprints the last call of `start` has found changed.
-        loaded: a state for the next round.
+        buckets: The buckets in which the gradients are sent.
+        rounds: Sends the buckets.
+        changed: The indices of the gradients whose fingerprints had changed at the last call of `start`.
+        loaded: A loaded state that takes effect in the next round.
     """
 
     def __init__(
@@ -94,12 +98,16 @@ class Reducer(Generic[SenderT]):
         self.rounds = create_rounds(self.buckets)
         self._create_means()
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
-        self._passes: dict[int, int] = {}
-        self._last_passes: dict[int, int] = {}
-        self._arrivals: dict[int, None] = {}
-        self._complete: set[int] = set()
-        # The members of the next bucket that have no final gradient yet.
-        self._missing: set[int] = set()
+        self._passes_per_step = 1
+        self._passes = [0] * len(parameters)
+        self._last_passes = [0] * len(parameters)
+        # The number of gradients so far, and its value when each parameter got its latest one.
+        self._arrival_count = 0
+        self._arrivals: dict[int, int] = {}
+        self._overlaps = False
+        # The parameters with a final gradient, and the members of the next bucket without one.
+        self._complete: dict[int, None] = {}
+        self._missing: dict[int, None] = {}
         self._prepared: tuple[list[bool], Destination] | None = None
         self.changed: list[int] = []
         self._watched = WatchedGradients(self.buckets.parameters)
@@ -117,26 +125,37 @@ class Reducer(Generic[SenderT]):
         self._means = [BucketMean(self._network) for _ in self.buckets.all]
         self._order = list(range(len(self._means)))
 
-    def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
+    def begin_pass(self, passes_per_step: int) -> Receiver:
+        """Return the function that takes the gradients of a backward pass."""
+        self._passes_per_step = passes_per_step
+        self._overlaps = self._may_overlap()
+        return self.add_gradient
+
+    def add_gradient(self, parameter: Tensor) -> None:
         """Take a gradient from a backward pass, and send the buckets that it completes if no more passes are due."""
-        index = self._indices.get(id(parameter))
-        if index is None:
+        # Most gradients complete no bucket. They cost only operators here, which are faster than method calls.
+        key = id(parameter)
+        if key not in self._indices:
             return
-        passes = self._passes[index] = self._passes.get(index, 0) + 1
-        self._arrivals.pop(index, None)
-        self._arrivals[index] = None
+        index = self._indices[key]
+        self._passes[index] += 1
+        self._arrival_count += 1
+        self._arrivals[index] = self._arrival_count
         if index in self._watched.indices:
             self.forget_gradients()
-        if passes != max(passes_per_step, self._last_passes.get(index, 0)):
+        last = self._last_passes[index]
+        if self._passes[index] != (last if last > self._passes_per_step else self._passes_per_step):
             return
-        # Most gradients complete no bucket, and should cost as little as possible.
-        if (self._missing or self._may_overlap()) and self.buckets.fits(index):
-            self._complete.add(index)
-            self._missing.discard(index)
-            if not self._missing and self._may_overlap():
-                self._send_complete_buckets(parameter)
-        elif is_sampled(self._round_count):
-            self._watched.add([index])
+        self._complete[index] = None
+        if index in self._missing:
+            del self._missing[index]
+        if self._overlaps and not self._missing and self._may_overlap() and self.buckets.fit([index]):
+            self._send_complete_buckets(parameter)
+
+    def end_pass(self) -> None:
+        """Take the fingerprints of the final gradients if this round is a spot check without overlap."""
+        if not self._overlaps and is_sampled(self._round_count):
+            self._watched.add(self._complete)
 
     def _may_overlap(self) -> bool:
         return self._gains_by_overlap and not self._paused_rounds and self.loaded is None and self.rounds.can_overlap
@@ -148,8 +167,8 @@ class Reducer(Generic[SenderT]):
             return
         members = []
         while bucket := self.rounds.next_bucket:
-            self._missing = set(bucket.members) - self._complete
-            if self._missing:
+            self._missing = dict.fromkeys(filterfalse(self._complete.__contains__, bucket.members))
+            if self._missing or not self.buckets.fit(bucket.members):
                 break
             self.rounds.send_next()
             members += bucket.members
@@ -159,7 +178,8 @@ class Reducer(Generic[SenderT]):
     @property
     def has_fingerprints(self) -> bool:
         """Whether `start` will notice every change of the gradients so far."""
-        return not self._is_outdated and self._passes.keys() <= self._watched.indices.keys()
+        with_gradient = {index for index, passes in enumerate(self._passes) if passes}
+        return not self._is_outdated and with_gradient <= self._watched.indices.keys()
 
     def check_edits(self, is_enabled: bool) -> None:
         """Choose between two rounds whether the gradients are checked for edits after their backward pass."""
@@ -245,7 +265,7 @@ class Reducer(Generic[SenderT]):
             self._reorder(ranks)
         self._round_count += 1
         self._last_passes = self._passes
-        self._passes = {}
+        self._passes = [0] * len(self._passes)
         self._arrivals = {}
 
     def remember(self) -> Callable[[], None]:
@@ -298,15 +318,15 @@ class Reducer(Generic[SenderT]):
     def _complete_round(self) -> None:
         self._open()
         self.rounds.finish()
-        self._complete = set()
-        self._missing = set()
+        self._complete = {}
+        self._missing = {}
         self._watched.clear()
         self._is_outdated = False
 
     def _reorder(self, ranks: CollectiveChecks | None) -> None:
         """Parameter groups and unused parameters may keep the last buckets of a buffer from being filled first."""
         positions = np.full(len(self.buckets.parameters), len(self.buckets.parameters))
-        positions[list(self._arrivals)] = np.arange(len(self._arrivals))
+        positions[sorted(self._arrivals, key=self._arrivals.__getitem__)] = np.arange(len(self._arrivals))
         ends = [int(positions[bucket.members].max(initial=0)) for bucket in self.buckets.all]
         totals = ranks.allreduce_sum(ends, "compare the order of its gradients (optimizer.step)") if ranks else ends
         self._order.sort(key=totals.__getitem__)

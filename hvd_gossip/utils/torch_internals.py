@@ -20,6 +20,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
+from operator import attrgetter
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -142,9 +143,8 @@ def count_tensors(storage: torch.UntypedStorage) -> int:
     return ctypes.c_uint32.from_address(storage._cdata + ctypes.sizeof(ctypes.c_void_p)).value - 1
 
 
-def version_of(tensor: Tensor) -> int:
-    """Return a number that grows with each in-place operation on a tensor."""
-    return tensor._version
+version_of: Callable[[Tensor], int] = attrgetter("_version")
+"""Returns a number that grows with each in-place operation on a tensor."""
 
 
 def sparse_entries(tensor: Tensor) -> tuple[Tensor, Tensor]:
@@ -240,9 +240,8 @@ def outside_transforms() -> AbstractContextManager[Any]:
 BACKWARD = Tensor.backward.__code__
 
 
-def backward_id() -> int:
-    """Return a number that grows with each backward pass, including nested ones, or -1 outside of a pass."""
-    return torch._C._current_graph_task_id()
+backward_id: Callable[[], int] = torch._C._current_graph_task_id
+"""Returns a number that grows with each backward pass, including nested ones, or -1 outside of a pass."""
 
 
 def is_in_backward() -> bool:

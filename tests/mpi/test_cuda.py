@@ -332,8 +332,8 @@ def test_the_trainer_gives_the_records_of_cpus(here, cuda, folder, monkeypatch, 
     assert not [line for line in cuda.waits if line.startswith("train/backends/shards.py")]
     if entry == "allreduce":
         assert runs.read(folder / "cuda").label == "allreduce (nccl)"
-        # Only the first step checks the gradients for edits.
-        assert sum(count for line, count in cuda.waits.items() if line.startswith("mean_gradients/edits.py")) == 1
+        # No step checks the gradients for edits.
+        assert not [line for line in cuda.waits if line.startswith("mean_gradients/edits.py")]
     assert len(records) == 2
     if entry != "adpsgd":
         expected = trained("cpu", allreduce_backend="mpi")

@@ -12,6 +12,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 from torch.autograd.graph import Node, get_gradient_edge
+from torch.compiler import is_dynamo_compiling
 from torch.utils.hooks import RemovableHandle
 
 from hvd_gossip.algorithms import Algorithm
@@ -19,6 +20,7 @@ from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.stall import SKIPPING
 from hvd_gossip.mean_gradients.agreement import Clipping, Intent
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.torch.engine.gradient_warnings import GradientWarnings
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import backward_id, call_after_backward, disable_dynamo, is_in_backward
@@ -46,38 +48,41 @@ class Stage(Enum):
 
 
 class Listener(Protocol):
-    def add_gradient(self, parameter: Tensor) -> None: ...
+    def before_backward(self) -> Receiver | None: ...
     def after_backward(self) -> None: ...
 
 
 class BackwardPasses:
-    """Counts in how many calls of `backward` each parameter got a gradient since the last step.
+    """Counts how many calls of `backward` have given each parameter a gradient since the last step.
 
     Args:
-        allowed: at most so many.
-        listener: is told of them, and is not kept alive.
+        allowed: The maximum number of backward passes per step.
+        listener: Is told when a pass begins and ends. It is not kept alive.
 
     Attributes:
-        stage: of the gradients; each backward pass makes them this rank's own again.
-        skips_synchronize: whether the script is inside `skip_synchronize`.
-        is_strict: whether too many passes and lost gradients are refused.
-        allows_discarding: whether gradients may be lost although `is_strict` is set.
-        is_lenient: whether neither is refused although `is_strict` is set.
-        clips_mean: whether PyTorch's functions for norms and clipping average the gradients first.
-        is_shared: whether several ranks step with the same gradient.
-        warnings: about what the script does to such gradients.
-        is_unused: whether no step has followed the last backward pass.
-        skipped: the most earlier gradients that no step has followed.
-        count: the number of all passes so far.
-        has_seen_step: whether the gradients of the last step came from a backward pass, and not from the script.
-        clipping: the last one for the next step, unless `synchronize` has come before it.
-        is_captured: whether a pass is part of a CUDA graph. Its replays count as gradients from the script.
+        stage: The stage of the gradients. Each backward pass makes them this rank's own again.
+        skips_synchronize: Whether the script is inside `skip_synchronize`.
+        is_strict: Whether extra passes and discarded gradients raise an error.
+        allows_discarding: Whether gradients may be discarded although `is_strict` is set.
+        is_lenient: Whether both are accepted although `is_strict` is set.
+        clips_mean: Whether PyTorch's functions for norms and clipping average the gradients first.
+        is_shared: Whether several ranks step with the same gradient.
+        warnings: Warns about what the script does to shared gradients.
+        is_unused: Whether no step has followed the last backward pass.
+        skipped: An upper bound on the number of earlier gradients that no step has followed.
+        count: The total number of passes so far.
+        has_seen_step: Whether the gradients of the last step came from a backward pass, and not from the script.
+        clipping: The last clipping for the next step, unless `synchronize` was called before it.
+        is_captured: Whether a pass is part of a CUDA graph. Its replays count as gradients from the script.
     """
 
     def __init__(self, allowed: int, listener: Listener) -> None:
         self.allowed = allowed
         self._listener = weakref.ref(listener)
-        self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
+        self._receiver: Receiver | None = None
+        self.stage = Stage.OWN
+        self.skips_synchronize = False
+        self.is_strict = True
         self.allows_discarding = False
         self.is_lenient = False
         self.clips_mean = False
@@ -107,12 +112,6 @@ class BackwardPasses:
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Count the gradients of these parameters from now on. The passes so far still belong to the next step."""
         self._forget_counts()
-        reference = weakref.ref(self)
-
-        def count(parameter: Tensor) -> None:
-            if passes := reference():
-                passes._count(parameter)
-
         remove_hooks(self._hooks)
         self._is_superseded = False
         for parameter in parameters:
@@ -124,26 +123,40 @@ class BackwardPasses:
             # PyTorch registers no hook on a frozen parameter, but keeps one while it is frozen.
             requires_grad = parameter.requires_grad
             parameter.requires_grad = True
-            self._hooks[key] = parameter.register_post_accumulate_grad_hook(count)
+            self._hooks[key] = parameter.register_post_accumulate_grad_hook(self._create_hook(key))
             parameter.requires_grad = requires_grad
 
-    def _count(self, parameter: Tensor) -> None:
-        is_eager = not torch.compiler.is_compiling()
-        # Asking CUDA once per pass is enough, since a capture covers all of it.
-        if is_eager and not self._in_this_pass and accelerator.is_capturing(parameter):
+    def _create_hook(self, key: int) -> Callable[[Tensor], None]:
+        reference = weakref.ref(self)
+
+        # This runs for every gradient, so all work that a pass needs only once is left to `_begin_pass`.
+        def count(parameter: Tensor) -> None:
+            passes = reference()
+            if passes is None:
+                return
+            is_extra = key in passes._counts and passes._counts[key] >= passes.allowed
+            # A pass that raises an exception never ends, so only its id tells that another pass has begun.
+            is_new = is_dynamo_compiling() or not passes._in_this_pass or backward_id() > passes._backward_id
+            if is_new and not passes._begin_pass(key, parameter, is_extra):
+                return
+            if is_extra and not passes.is_lenient:
+                passes._check_extra_pass()
+            if passes._receiver is not None:
+                passes._receiver(parameter)
+            passes._in_this_pass[key] = parameter
+
+        return count
+
+    def _begin_pass(self, key: int, parameter: Tensor, is_extra: bool) -> bool:
+        """Handle the first gradient of a pass or of a nested pass. Return whether `_end_pass` will count it."""
+        is_eager = not is_dynamo_compiling()
+        is_first = not self._in_this_pass
+        if is_eager and is_first and accelerator.is_capturing(parameter):
             self.is_captured = True
-            return
-        key, is_first = id(parameter), not self._in_this_pass
-        is_extra = self._counts.get(key, 0) >= self.allowed
-        if self.is_strict and is_extra and not (self.is_lenient or self._is_in_step):
-            # The gradient that this pass has already added is no edit.
-            self.warnings.watch(())
-            raise AssertionError(
-                f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
-                f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"
-            )
-        if is_eager and (listener := self._listener()):
-            listener.add_gradient(parameter)
+            return False
+        if is_extra and not self.is_lenient:
+            self._check_extra_pass()
+        self._receiver = listener.before_backward() if is_eager and (listener := self._listener()) else None
         if is_first:
             # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
             self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
@@ -152,15 +165,25 @@ class BackwardPasses:
             if not self._is_in_step:
                 self.warnings.note_pass()
             self.stage = Stage.OWN
-            # Compiled autograd calls nobody at the end of a pass.
+            # Compiled autograd runs no callback at the end of a pass.
             if not is_eager or not is_in_backward():
                 self._counts[key] += 1
-                return
-        # A pass that raises never ends. It is not counted, and the next one has to ask for its own end.
-        if is_eager and (is_first or backward_id() > self._backward_id):
+                if self._receiver is not None:
+                    self._receiver(parameter)
+                return False
+        if is_eager:
             self._backward_id = backward_id()
             call_after_backward(self._end_pass)
-        self._in_this_pass[key] = parameter
+        return True
+
+    def _check_extra_pass(self) -> None:
+        if self.is_strict and not self._is_in_step:
+            # The gradient that this pass has already added is no edit.
+            self.warnings.watch(())
+            raise AssertionError(
+                f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
+                f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"
+            )
 
     def _end_pass(self) -> None:
         if self._backward_id < 0:
@@ -170,6 +193,7 @@ class BackwardPasses:
         parameters = list(self._in_this_pass.values())
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
+        self._receiver = None
         self._finished += 1
         # The engine of the mean gradient has its own check for edits.
         self.warnings.watch(parameters if self.is_shared and not self.clips_mean else ())
@@ -189,7 +213,7 @@ class BackwardPasses:
     @property
     def are_complete(self) -> bool:
         """Whether the script has run all backward passes of the next step."""
-        return self.is_strict and any(count >= self.allowed for count in self._counts.values())
+        return self.is_strict and max(self._counts.values(), default=0) >= self.allowed
 
     @property
     def are_incomplete(self) -> bool:
@@ -271,6 +295,7 @@ class BackwardPasses:
         """Begin to count anew, at another stage if one is given."""
         self._counts.clear()
         self._in_this_pass.clear()
+        self._receiver = None
         self._finished = 0
         stall.monitor.fact = ""
         self.warnings.watch(())

@@ -23,6 +23,7 @@ from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients.agreement import Call
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
@@ -163,8 +164,9 @@ class Engine(ABC):
 
     # Events between two steps. An engine ignores those that do not concern it.
 
-    def add_gradient(self, parameter: Tensor) -> None:
-        """Take a gradient from a backward pass of this rank."""
+    def before_backward(self) -> Receiver | None:
+        """Note that a backward pass of this rank begins. Return the function that takes its gradients, if any."""
+        return None
 
     def after_backward(self) -> None:
         """Note that a backward pass of this rank has ended."""

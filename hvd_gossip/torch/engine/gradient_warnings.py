@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 
 import torch.distributed as dist
 from torch import Tensor
@@ -176,8 +177,12 @@ class GradientWarnings:
 
 
 def versions_of(parameters: Iterable[Tensor]) -> Versions:
-    return [(p, id(g), version_of(g)) for p in parameters if (g := p.grad) is not None]
+    with_gradient = [parameter for parameter in parameters if parameter.grad is not None]
+    gradients = list(map(attrgetter("grad"), with_gradient))
+    return list(zip(with_gradient, map(id, gradients), map(version_of, gradients), strict=True))
 
 
 def have_changed(versions: Versions) -> bool:
-    return any((id(g), version_of(g)) != (key, version) for p, key, version in versions if (g := p.grad) is not None)
+    before = [entry for entry in versions if entry[0].grad is not None]
+    after = versions_of([entry[0] for entry in before])
+    return [entry[1:] for entry in before] != [entry[1:] for entry in after]

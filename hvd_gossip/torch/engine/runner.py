@@ -32,6 +32,7 @@ from hvd_gossip.comm.transport.maxima import WorldMaxima
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mean_gradients.agreement import Call
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mean_gradients.tentative import copy_gradients
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.traffic import Traffic
@@ -228,9 +229,9 @@ class OptimizerRunner:
 
     # Gradients
 
-    def add_gradient(self, parameter: torch.Tensor) -> None:
-        """Take a gradient from a backward pass."""
-        self.engine.add_gradient(parameter)
+    def before_backward(self) -> Receiver | None:
+        """Note that a backward pass begins. Return the function that takes its gradients, if the engine needs them."""
+        return self.engine.before_backward()
 
     def after_backward(self) -> None:
         """Note that a backward pass has ended."""

@@ -19,6 +19,7 @@ from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.mean_gradients.agreement import Call, Intent
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.torch.engine.base import Engine
@@ -138,13 +139,13 @@ class ShardedMeanEngine(MeanEngine):
     def _watch_next_pass(self) -> None:
         pass
 
-    def add_gradient(self, parameter: Tensor) -> None:
+    def before_backward(self) -> Receiver | None:
         if self.agreement and self.agreement.has_to_take_back:
             raise ValueError(
                 "A backward pass has added to gradients that a norm or clipping had already summed over the replicas "
                 "(op=hvd.Sum). Set backward_passes_per_step, or call optimizer.zero_grad() to discard them."
             )
-        super().add_gradient(parameter)
+        return super().before_backward()
 
     def _connect(self) -> None:
         super()._connect()

@@ -21,7 +21,7 @@ from hvd_gossip.mean_gradients.rounds import Rounds
 
 STEPS_BETWEEN_DEATHS = 5
 POINTS = {
-    "in the backward pass": (Agreement, "add_gradient", 2),
+    "in the backward pass": (Reducer, "add_gradient", 2),
     "before the vote": (Agreement, "_vote", 1),
     # The others get this rank's vote for the round, but not that for the step.
     "in the vote": (Rounds, "send_rest", 1),

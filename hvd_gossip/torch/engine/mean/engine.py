@@ -19,6 +19,7 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Step
 from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.flat_buffers import Claim
 from hvd_gossip.torch.engine.backward_passes import NextPass, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
@@ -119,9 +120,10 @@ class MeanEngine(Engine):
 
     # Gradients
 
-    def add_gradient(self, parameter: Tensor) -> None:
+    def before_backward(self) -> Receiver | None:
         if self.agreement and not self._world.is_freed:
-            self.agreement.add_gradient(parameter, self._passes.allowed)
+            return self.agreement.begin_pass(self._passes.allowed)
+        return None
 
     def after_backward(self) -> None:
         if self.agreement and not self._passes.are_incomplete:
@@ -130,6 +132,7 @@ class MeanEngine(Engine):
 
     def _watch_gradients(self, agreement: Agreement) -> None:
         self._watched_pass = self._passes.count
+        agreement.reducer.end_pass()
         agreement.edits.watch(agreement.reducer.has_fingerprints)
 
     def _forget_outdated_sample(self, agreement: Agreement) -> None:

@@ -33,6 +33,7 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.baseline import Baseline, create_baseline
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import Stage
@@ -259,9 +260,10 @@ class MixingEngine(Runner, Engine):
 
     # Gradients
 
-    def add_gradient(self, parameter: Tensor) -> None:
+    def before_backward(self) -> Receiver | None:
         if self._baseline and not self._world.is_freed:
-            self._baseline.add_gradient(parameter, self._passes.allowed)
+            return self._baseline.begin_pass(self._passes.allowed)
+        return None
 
     def discard(self) -> None:
         if self._baseline:

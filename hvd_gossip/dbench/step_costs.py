@@ -24,7 +24,7 @@ from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN
 from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.graphs.schedules import needs_feedback
+from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, INT4
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import setup
@@ -86,15 +86,20 @@ def step_costs(
         method, graph = setup.build_method(config, config.n or 1)
         if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
             raise ValueError("its traffic is only known after training")
+        is_constant = (config.clock.compute_time or "constant").startswith("constant") and not config.clock.stragglers
+        if is_constant and not method.asynchronous:
+            # Only the graph can depend on the seed then, so runs with equal graphs share their measurements.
+            config.seed = 0
         if isinstance(graph, GroupCycle):
             numbered = enumerate(records or [{}] * epochs)
             return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in numbered]
         costs, thins_out = [], ADA in config.graph and not method.centralized
+        edges = fingerprint(graph)
         for epoch in range(epochs):
             # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
             step = epoch * steps_per_epoch + steps_per_epoch // 2 if thins_out else 0
             degree = graph(method.round_of(step), epoch).degree if thins_out else None
-            if (key := repr((config, degree))) not in _measured:
+            if (key := repr((config, edges, degree))) not in _measured:
                 _measured[key] = measure(config, method, graph, epoch, step)
             costs.append(_measured[key])
     return costs

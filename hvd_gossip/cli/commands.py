@@ -191,6 +191,9 @@ def report(arguments: Any) -> None:
     check_plot(arguments.plot)
     if arguments.format != "png" and not arguments.out:
         raise ValueError(f"--format {arguments.format} requires --out. Add --out with a folder for the report.")
+    if not any(Path(folder).exists() for folder in arguments.runs):
+        # The imports below take seconds.
+        raise ValueError(f"there is no folder {' or '.join(arguments.runs)}. Check the path and the working directory.")
     with status("reading the runs"):
         from hvd_gossip.dbench import compare, modelled_time, runs
         from hvd_gossip.dbench.report import groups, page, terminal

@@ -208,9 +208,15 @@ def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float 
     from matplotlib import rc_context
 
     file = io.BytesIO()
+    figure.set_dpi(dpi)
+    # With a layout engine or a "tight" box, savefig would draw the whole figure twice.
+    if engine := keep_text(figure).get_layout_engine():
+        engine.execute(figure)
+        figure.set_layout_engine(None)
+    box = figure.get_tightbbox().padded(margin)
     # Publishers reject matplotlib's default, Type 3 fonts. Type 42 is TrueType.
     with rc_context({"pdf.fonttype": 42}):
-        keep_text(figure).savefig(file, dpi=dpi, format=format, bbox_inches="tight", pad_inches=margin)
+        figure.savefig(file, dpi=dpi, format=format, bbox_inches=box)
     return file.getvalue()
 
 

@@ -32,11 +32,28 @@ class Group(NamedTuple):
         rows: which replicas.
         tensors: the tensors of their batches, stacked to `[rows, …]`.
         structure: how the tensors form a batch, or None for a plain tuple.
+        examples: the tensors of one batch as they were given. Stacking may change their memory layout.
     """
 
     rows: Rows
     tensors: Sequence[Tensor]
     structure: Any
+    examples: Sequence[Tensor]
+
+    @property
+    def indices(self) -> Sequence[int]:
+        """The index of each replica."""
+        return self.rows.tolist() if isinstance(self.rows, Tensor) else range(self.rows.start, self.rows.stop)
+
+    @property
+    def layout(self) -> Hashable:
+        """The memory layout of the batches, on which the masks of dropout depend."""
+        return tuple(map(memory_order, self.examples))
+
+    def copy_first(self) -> Batch:
+        """Return a copy of the first replica's batch, in the memory layout that its rank would see."""
+        pairs = zip(self.examples, self.tensors, strict=True)
+        return self._replace(tensors=[torch.empty_like(example).copy_(tensor[0]) for example, tensor in pairs]).batch
 
     @property
     def batch(self) -> Batch:
@@ -82,7 +99,7 @@ def each_batch(batches: Batches, n: int) -> dict[int, Batch]:
 
 
 def group_batches(batches: Batches, n: int) -> list[Group]:
-    """Return replicas grouped by the shapes of their batches; those without a batch are in no group.
+    """Return replicas grouped by the shapes and layouts of their batches; those without a batch are in no group.
 
     Raises:
         ValueError: the batches are not those of n replicas.
@@ -94,17 +111,29 @@ def group_batches(batches: Batches, n: int) -> list[Group]:
         [slice(0, 2, None), slice(2, 3, None)]
     """
     if is_stacked(batches):
-        return [Group(slice(0, n), *flatten(stacked_batch(batches, n)))]
+        tensors, structure = flatten(stacked_batch(batches, n))
+        return [Group(slice(0, n), tensors, structure, [tensor[0] for tensor in tensors])]
     by_shape: dict[Hashable, tuple[Any, dict[int, Sequence[Tensor]]]] = {}
     for index, batch in listed_batches(batches, n).items():
         tensors, structure = flatten(batch)
         # Older versions of PyTorch cannot hash the structure of a dict.
-        kind = (str(structure), *(tensor.shape for tensor in tensors))
+        kind = (str(structure), *(tensor.shape for tensor in tensors), *map(memory_order, tensors))
         by_shape.setdefault(kind, (structure, {}))[1][index] = tensors
-    return [
-        Group(as_rows(list(members)), [torch.stack(part) for part in zip(*members.values(), strict=True)], structure)
-        for structure, members in by_shape.values()
-    ]
+    return [stack_group(members, structure) for structure, members in by_shape.values()]
+
+
+def stack_group(members: Mapping[int, Sequence[Tensor]], structure: Any) -> Group:
+    """Return the group of some replicas, given the tensors of each one's batch."""
+    parts = list(zip(*members.values(), strict=True))
+    return Group(as_rows(list(members)), [torch.stack(part) for part in parts], structure, [part[0] for part in parts])
+
+
+def memory_order(tensor: Tensor) -> tuple[int, ...]:
+    """Return the strides that results computed from a tensor inherit, or () if they are contiguous."""
+    if tensor.layout != torch.strided or tensor.is_contiguous():
+        return ()
+    dense = torch.empty_like(tensor)
+    return () if dense.is_contiguous() else dense.stride()
 
 
 def flatten(batch: Batch) -> tuple[Sequence[Tensor], Any]:
@@ -147,4 +176,4 @@ def split_group(group: Group, length: int) -> list[Group]:
         bounds = [(start, min(start + length, count)) for start in range(0, count, length)]
         pieces = [slice(group.rows.start + start, group.rows.start + end) for start, end in bounds]
     parts = zip(*(tensor.split(length) for tensor in group.tensors), strict=True)
-    return [Group(rows, tensors, group.structure) for rows, tensors in zip(pieces, parts, strict=True)]
+    return [group._replace(rows=rows, tensors=tensors) for rows, tensors in zip(pieces, parts, strict=True)]

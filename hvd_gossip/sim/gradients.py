@@ -7,8 +7,8 @@ compared with a plain replica, and every pass is watched for code that a script 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.func import vmap
 
 from hvd_gossip.sim.batches import Batch, Batches, Group, UnstackableError, each_batch, group_batches, split_group
+from hvd_gossip.sim.dropout import MaskLayout, MaskRecorder, ReplicaMasks
 from hvd_gossip.sim.random_streams import RandomStreams
 from hvd_gossip.sim.stack import Stack, recurrent_module, repeat
 from hvd_gossip.sim.template import unfreezing_error
@@ -51,8 +52,8 @@ class Gradients:
         stack: the replicas.
         loss: what is minimized.
         chunk: replicas computed together; 1 for one by one, None for as many as have 1,024 samples, if possible.
-        randomness: "ranks" draws a replica's random numbers as its rank would, which needs chunk = 1; "different" draws
-            others for each replica, at any chunk.
+        randomness: "ranks" draws a replica's random numbers as its rank would, which needs chunk = 1 except for
+            dropout on a CPU; "different" draws others for each replica, at any chunk.
         seed: replica i begins with the random numbers of rank i of `hvd-gossip train --seed`.
 
     Attributes:
@@ -68,14 +69,13 @@ class Gradients:
         self.randomness = randomness
         self._allocate()
         self.streams = RandomStreams(stack.n, seed, stack.buffers[0].device)
-        vmap_randomness = "different" if randomness == "different" else "error"
-        self._losses = vmap(self._loss, randomness=vmap_randomness)
         recurrent = recurrent_module(stack.model)
         self.obstacle = recurrent and f"{recurrent!r} is recurrent"
         self.max_chunk = stack.n
         self._frozen = {name: p for name, p in stack.model.named_parameters() if name in stack.frozen}
         self.compared: set[str] = set()
         self._written_buffers: dict[str, list[str]] = {}
+        self._masks: dict[Hashable, list[MaskLayout]] = {}
         self._precision = DtypeWatch()
 
     def _allocate(self) -> None:
@@ -181,14 +181,31 @@ class Gradients:
 
     def _compute_part(self, part: Group) -> Tensor:
         """Compute some replicas at once, or leave them as they were and raise an error."""
+        key = (part.kind, part.layout, self.stack.model.training)
+        masks = self._masks.get(key, [])
+        try:
+            return self._compute_with_masks(part, masks)
+        except RuntimeError:
+            if self.randomness == "different" or not self.stack.buffers[0].is_cpu:
+                raise
+            # The cause may be dropout that is not known yet, or that the script has switched on or off.
+            self._masks[key] = self._record_masks(part)
+            if self._masks[key] == masks:
+                raise
+        return self._compute_with_masks(part, self._masks[key])
+
+    def _compute_with_masks(self, part: Group, masks: list[MaskLayout]) -> Tensor:
+        """Do `_compute_part` for a model that draws exactly these dropout masks."""
         # Under vmap, a model cannot branch on values. One trial per kind of batch is therefore enough.
-        kind = repr((part.kind, self.stack.model.training))
+        kind = repr((part.kind, self.stack.model.training, *map(tuple, masks)))
         if kind not in self._written_buffers:
-            self._try(part, kind)
+            self._try(part, kind, masks)
+        point = self.stack.point(part.rows)
         state = self.stack.module_buffers_of(part.rows)
         before = {name: state[name].clone() for name in self._written_buffers[kind]}
         try:
-            losses, gradients = self._batched_pass(self.stack.point(part.rows), state, part.batch)
+            with self.streams.generators(part.indices if masks else []) as generators:
+                losses, gradients = self._batched_pass(point, state, part.batch, masks, generators)
         except Exception:
             for name, value in before.items():
                 self.stack.module_buffers[name][part.rows] = value
@@ -199,14 +216,20 @@ class Gradients:
 
     @torch.enable_grad()
     def _batched_pass(
-        self, parameters: Mapping[str, Tensor], state: dict[str, Tensor], batch: Batch
+        self,
+        parameters: Mapping[str, Tensor],
+        state: dict[str, Tensor],
+        batch: Batch,
+        masks: list[MaskLayout],
+        generators: Sequence[torch.Generator],
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return the losses and the gradients of stacked replicas."""
+        """Return the losses and the gradients of stacked replicas, which draw their masks from the generators."""
         point = {name: value.detach().requires_grad_() for name, value in parameters.items()}
         watch = AutogradWatch()
         self.stack.has_lost_assignment = False
-        with self.stack.batched_attention():
-            losses = self._losses(point, state, *batch, watch=watch)
+        randomness = "different" if masks or self.randomness == "different" else "error"
+        with self.stack.batched_attention(), ReplicaMasks(masks, generators) if masks else nullcontext():
+            losses = vmap(self._loss, randomness=randomness)(point, state, *batch, watch=watch)
         if watch.question:
             raise LostEffectError(f"the model or a backward hook uses {watch.question}, which vmap hides")
         if self.stack.has_lost_assignment:
@@ -220,7 +243,7 @@ class Gradients:
             raise LostEffectError("the model keeps references to its parameters outside of their modules")
         return losses.detach(), gradients[: len(point)]
 
-    def _try(self, part: Group, kind: str) -> None:
+    def _try(self, part: Group, kind: str, masks: list[MaskLayout]) -> None:
         """Check on copies of a replica that `vmap` does everything that a rank would do.
 
         Raises:
@@ -228,34 +251,35 @@ class Gradients:
         """
 
         def compute(nudge: int) -> tuple[Results, Results]:
-            return self._try_batched(part, kind, nudge), self._try_plain(part, nudge)
+            return self._try_batched(part, kind, masks, nudge), self._try_plain(part, nudge)
 
         device = self.stack.buffers[0].device
         with torch.random.fork_rng([device] if device.type == "cuda" else []):
             # A resumed run does not compare again, so that it cannot decide differently.
             if kind in self.compared:
-                self._try_batched(part, kind, 0)
+                self._try_batched(part, kind, masks, 0)
             elif name := find_difference(compute):
                 raise LostEffectError(f"vmap changes {name}")
         self.compared.add(kind)
 
     def _copies(self, part: Group, nudge: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return parameters and buffers for a trial, which are made from those of the part's first replica."""
-        row = int(part.rows[0]) if isinstance(part.rows, Tensor) else part.rows.start
+        row = part.indices[0]
         buffers = {name: value.clone() for name, value in self.stack.module_buffers_of(row).items()}
         return trial_point(self.stack.point(row), nudge, self._precision.dtypes), buffers
 
-    def _try_batched(self, part: Group, kind: str, nudge: int) -> Results:
+    def _try_batched(self, part: Group, kind: str, masks: list[MaskLayout], nudge: int) -> Results:
         """Return the results of the first of two replicas under `vmap`, and note which buffers the model writes."""
         stack = self.stack
         parameters, buffers = self._copies(part, nudge)
         point = {name: repeat(value, 2) for name, value in parameters.items()}
         state = {name: repeat(value, 2) for name, value in buffers.items()}
         pair = part._replace(tensors=[torch.stack([tensor[0], tensor[-1]]) for tensor in part.tensors])
+        generators = [torch.Generator().manual_seed(seed) for seed in range(2)]
         snapshot = Snapshot(stack.model, [*stack.trained.values(), *stack.model.buffers()])
         try:
             with seeded(0, with_torch=False):
-                losses, gradients = self._batched_pass(point, state, pair.batch)
+                losses, gradients = self._batched_pass(point, state, pair.batch, masks, generators)
                 if not are_python_generators_unused(0):
                     raise LostEffectError("the model draws random numbers from NumPy or Python")
         finally:
@@ -265,26 +289,45 @@ class Gradients:
         if not all(has_content(point[name][0], value) for name, value in parameters.items()):
             raise LostEffectError("the forward pass changes parameters")
         self._written_buffers[kind] = [name for name in buffers if not has_content(state[name][0], buffers[name])]
-        return {name: value[0].clone() for name, value in self._results(losses, gradients, state).items()}
+        random_states = torch.stack([generator.get_state() for generator in generators])
+        results = self._results(losses, gradients, state, random_states)
+        return {name: value[0].clone() for name, value in results.items()}
 
     def _try_plain(self, part: Group, nudge: int) -> Results:
         """Return the results of a replica without `vmap`."""
         parameters, buffers = self._copies(part, nudge)
-        first = part._replace(tensors=[tensor[0].clone() for tensor in part.tensors])
-        with self.stack.template().use(parameters, buffers, []), self._precision:
-            loss, gradients = self._plain_pass(first.batch)
-        return self._results(loss, gradients, buffers)
+        batch = part.copy_first()
+        with seeded(0), self.stack.template().use(parameters, buffers, []), self._precision:
+            loss, gradients = self._plain_pass(batch)
+            random_state = torch.get_rng_state()
+        return self._results(loss, gradients, buffers, random_state)
 
-    def _results(self, loss: Tensor, gradients: Sequence[Tensor | None], buffers: Mapping[str, Tensor]) -> Results:
+    def _record_masks(self, part: Group) -> list[MaskLayout]:
+        """Return the layouts of the dropout masks that a replica draws without `vmap`."""
+        parameters, buffers = self._copies(part, 0)
+        batch = part.copy_first()
+        recorder = MaskRecorder()
+        with seeded(0), self.stack.template().use(parameters, buffers, []), torch.enable_grad(), recorder:
+            self.loss(self.stack.model, *batch)
+        return recorder.layouts
+
+    def _results(
+        self, loss: Tensor, gradients: Sequence[Tensor | None], buffers: Mapping[str, Tensor], random_state: Tensor
+    ) -> Results:
         named = zip(self.stack.trained, gradients, strict=True)
-        results = {f"the gradient of {name!r}": gradient for name, gradient in named if gradient is not None}
-        return {"the loss": loss, **results, **{f"the buffer {name!r}": value for name, value in buffers.items()}}
+        results = {"the loss": loss}
+        results |= {f"the gradient of {name!r}": gradient for name, gradient in named if gradient is not None}
+        results |= {f"the buffer {name!r}": value for name, value in buffers.items()}
+        if self.randomness == "ranks":
+            results["the state of the random number generator"] = random_state
+        return results
 
     def _advice(self, error: str) -> str:
         if "randomness" in error and self.randomness == "ranks":
             return (
-                "the model draws random numbers. Use chunk=1 to give each replica the random numbers of its rank, or "
-                "randomness='different', which is faster but draws different numbers."
+                "the model draws random numbers, and only those of dropout on a CPU can be batched. Use chunk=1 to "
+                "give each replica the random numbers of its rank, or randomness='different', which is faster but "
+                "draws different numbers."
             )
         return f"replicas of this model cannot be computed together. Use chunk=1 (torch.func.vmap: {error})"
 

@@ -63,6 +63,20 @@ class RandomStreams:
         finally:
             self._restore(caller)
 
+    @contextmanager
+    def generators(self, indices: Sequence[int]) -> Iterator[list[torch.Generator]]:
+        """Yield a CPU generator for each of these replicas. Their streams advance unless an error occurs inside."""
+        numbers = [self._numbers[index] for index in indices]
+        generators = [self._generator(number) for number in numbers]
+        yield generators
+        for number, generator in zip(numbers, generators, strict=True):
+            self.states[number] = [generator.get_state()]
+
+    def _generator(self, number: int) -> torch.Generator:
+        if number in self.states:
+            return torch.Generator().set_state(self.states[number][0])
+        return torch.Generator().manual_seed(seed_of(self._seed, number))
+
     def _state(self) -> list[Tensor]:
         extra = [torch.cuda.get_rng_state(self._device)] if self._device.type == "cuda" else []
         return [torch.get_rng_state(), *extra]

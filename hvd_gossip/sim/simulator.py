@@ -34,6 +34,7 @@ from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
+from hvd_gossip.sim.saved_replicas import stack_optimizer_states
 from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.logs import get_logger
@@ -67,8 +68,9 @@ class Simulator(Runner):
             hold their mean, and the graph connects groups instead of replicas.
         chunk: the number of replicas that are computed together (default: enough for 1,024 samples). If the results
             would differ from those of a plain replica, replicas are computed one by one.
-        randomness: "ranks" gives each replica the random numbers that its rank would draw. "different" draws other
-            numbers, but works with any `chunk`.
+        randomness: "ranks" gives each replica the random numbers that its rank would draw. Replicas that draw
+            anything but dropout masks on a CPU are then computed one by one. "different" draws other numbers, but works
+            with any `chunk`.
         uneven: whether a replica may have no batch in some steps.
         seed: the seed of the replicas' random number generators.
         clip_norm: the largest L2 norm of a gradient, or None. It acts as `clip_grad_norm_` does on ranks.
@@ -344,7 +346,11 @@ class Simulator(Runner):
             ValueError: the state was saved with a different model, number of replicas, optimizer or algorithm.
         """
         self.stack.load_state_dict(state)
-        self.optimizers.load_state_dict(state["optimizers"])
+        optimizers = state["optimizers"]
+        # The driver gives each replica its own optimizer if vmap fails, which may no longer hold when a run resumes.
+        if self.optimizers.stacked and len(optimizers) == self.n:
+            optimizers = [stack_optimizer_states(optimizers[rows], self.optimizer) for rows in self.optimizers.rows]
+        self.optimizers.load_state_dict(optimizers)
         self._continued = method_to_continue(self._request, upgrade_counters(state))
         self._follow_method()
         super().load_state_dict(state)

@@ -1,10 +1,12 @@
 """Time and memory of a simulator step beside one model's step on the same samples.
 
     python mpi_scripts/benchmarks/bench_simulator.py [-n 1008] [--batch 8] [--repeat 5] [--graph ring …] [--ways]
+    python mpi_scripts/benchmarks/bench_simulator.py --dropout [-n 1008] [--batch 8] [--repeat 5]
 
 Both take turns; times are medians in ms of wall time. Parts of a simulator step are gradients, updates and mixing.
 Memory is what the process holds at most in a step above what it held before the replicas were made, in units of the
-stacked parameters. --ways compares ways to compute the gradients of all replicas.
+stacked parameters. --ways compares ways to compute the gradients of all replicas. --dropout compares steps of an MLP
+and of a small transformer with and without dropout, in ms of process time.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -64,11 +67,11 @@ def watched(most: list[int]) -> Iterator[None]:
         thread.join()
 
 
-def timed(action: Callable[[], Any]) -> float:
+def timed(action: Callable[[], Any], clock: Callable[[], float] = time.perf_counter) -> float:
     """Return the milliseconds that an action takes."""
-    begin = time.perf_counter()
+    begin = clock()
     action()
-    return 1000 * (time.perf_counter() - begin)
+    return 1000 * (clock() - begin)
 
 
 def batch_of(task: tasks.Task, n: int, size: int) -> tuple[Tensor, Tensor]:
@@ -210,6 +213,34 @@ def functional(sim: Simulator, batch: Any, chunk: int) -> Callable[[], None]:
     return action
 
 
+def mlp(dropout: float) -> nn.Module:
+    """Return a classifier of digits with one hidden layer."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 128), nn.ReLU(), nn.Dropout(dropout), nn.Linear(128, 10))
+
+
+def transformer(dropout: float) -> nn.Module:
+    """Return a classifier of digits whose tokens are the eight rows of an image."""
+    layers = [nn.TransformerEncoderLayer(32, 2, 128, dropout, batch_first=True) for _ in range(2)]
+    return nn.Sequential(nn.Flatten(1, 2), nn.Linear(8, 32), *layers, nn.Flatten(), nn.Linear(8 * 32, 10))
+
+
+def compare_dropout(options: argparse.Namespace, task: tasks.Task) -> None:
+    """Print the time of a step without dropout, with dropout, and with dropout one replica at a time."""
+    batch = batch_of(task, options.n, options.batch)
+    make = OPTIMIZERS[options.optimizer]
+    cases = {"no dropout": (0.0, options.chunk), "dropout": (0.1, options.chunk), "dropout, one by one": (0.1, 1)}
+    for build in (mlp, transformer):
+        steps = {}
+        for name, (dropout, chunk) in cases.items():
+            sim = Simulator(build(dropout), options.n, make, graph="ring", algorithm=options.algorithm, chunk=chunk)
+            sim.step(batch)
+            steps[name] = partial(sim.step, batch)
+        rounds = [[timed(step, time.process_time) for step in steps.values()] for _ in range(options.repeat)]
+        medians = [statistics.median(column) for column in zip(*rounds, strict=True)]
+        for name, median in zip(steps, medians, strict=True):
+            print(f"{build.__name__:12} {name:20} {median:8.0f} ms {median / medians[0]:8.2f}", flush=True)
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -222,10 +253,15 @@ def main() -> None:
     parser.add_argument("--algorithm", default="dpsgd")
     parser.add_argument("--chunk", type=int, default=None)
     parser.add_argument("--ways", action="store_true")
+    parser.add_argument("--dropout", action="store_true")
     options = parser.parse_args()
     task = tasks.load("digits")
-    told = f"{options.n} replicas, batch {options.batch}, {options.model}, {options.optimizer}"
+    models = "mlp and transformer" if options.dropout else options.model
+    told = f"{options.n} replicas, batch {options.batch}, {models}, {options.optimizer}"
     print(f"{machine()}, {date.today()}; {told}")
+    if options.dropout:
+        compare_dropout(options, task)
+        return
     if options.ways:
         ways(options, task)
         return

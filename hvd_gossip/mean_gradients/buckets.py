@@ -1,21 +1,26 @@
-"""The buckets in which gradients travel: flat copies of them, which are made and written back in one launch each."""
+"""Cuts gradients into buckets, which are flat copies that are made and written back in bulk.
+
+The place of each gradient is planned once. A step then hands whole lists of tensors to `map` and to PyTorch's
+`_foreach` operators, and handles a gradient on its own only if it is stored differently from the plan.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
-from itertools import pairwise
-from operator import attrgetter
+from functools import lru_cache, partial
+from itertools import compress, count, pairwise, repeat, starmap
+from operator import attrgetter, eq, ne
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
 from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
-from hvd_gossip.mixing.layout import Layout, Slot
+from hvd_gossip.mixing.layout import Layout
 
-__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "is_packed", "scale_for"]
+__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "has_no_gaps", "is_packed", "scale_for"]
 
 MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
@@ -24,7 +29,10 @@ MAX_BUCKET_LENGTH = 6 << 20
 PEERS_PER_SCALE = 8
 MAX_SCALE = 4
 MIN_DIRECT_LENGTH = 1 << 17
-"""Copying so many values takes a CPU about as long as one more call of a kernel."""
+"""Copying this many values takes a CPU about as long as one more call of a kernel."""
+
+UNPLANNED = torch.empty(0, dtype=torch.bool, device="cpu")
+"""Stands in for a gradient that is missing or is not a plain tensor. No parameter has its dtype."""
 
 kind_of = attrgetter("shape", "dtype", "device")
 
@@ -37,52 +45,87 @@ def scale_for(peers: int, is_nccl: bool = False) -> int:
 
 
 class Part(NamedTuple):
-    """A range of the real numbers of one parameter's gradient, and the number of zeros that follow it in a bucket."""
+    """The range of one gradient that lies in a bucket, counted in real numbers.
+
+    Attributes:
+        member: The index of the parameter.
+        begin: The start of the range within the gradient.
+        end: The end of the range within the gradient.
+        offset: The start of the range within the bucket.
+        padding: The number of zeros that follow the range in the bucket.
+        is_whole: Whether the range is the whole gradient.
+    """
 
     member: int
     begin: int
     end: int
+    offset: int
     padding: int
     is_whole: bool
 
+    def of(self, gradient: Tensor) -> Tensor:
+        """Return this range of a gradient that is stored as planned, as a vector of the gradient's dtype."""
+        return flat_view(gradient)[self.begin : self.end].view(gradient.dtype)
+
 
 class Bucket(NamedTuple):
-    """A range of whole blocks of all gradients of one dtype and device, in real numbers, and what lies in it."""
+    """A range of whole blocks within the gradients of one dtype and device, counted in real numbers.
+
+    Attributes:
+        buffer: The index of the dtype and device.
+        begin: The start of the range.
+        end: The end of the range.
+        parts: The ranges of the gradients that lie in it.
+        members: The index of each part's parameter.
+        places: The arguments of `as_strided` for each part, and then for each padding.
+    """
 
     buffer: int
     begin: int
     end: int
     parts: tuple[Part, ...]
+    members: list[int]
+    places: list[tuple[Sequence[int], Sequence[int], int]]
 
-    @property
-    def members(self) -> list[int]:
-        """The indices of the parameters that reach into the bucket."""
-        return [part.member for part in self.parts]
+    def pair_up(self, views: list[Tensor], gradients: Sequence[Tensor | None]) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the views and the matching ranges of the members' gradients, leaving out the missing gradients."""
+        present = [view for view, gradient in zip(views, gradients, strict=False) if gradient is not None]
+        pairs = zip(self.parts, gradients, strict=True)
+        return present, [g if part.is_whole else part.of(g) for part, g in pairs if g is not None]
 
 
 class Buckets:
-    """Cuts the gradients of some parameters into buckets.
+    """Cuts the gradients of some parameters into buckets. Parameters are identified by their indices.
 
     Args:
-        parameters: whose gradients are meant.
-        part: within the limits of its length, a bucket ends with the tensor that fills this part of its buffer.
-        scale: multiplies `MAX_BUCKET_LENGTH`.
-        min_scale: multiplies `MIN_BUCKET_LENGTH`.
+        parameters: The parameters.
+        part: A bucket ends with the tensor that fills this fraction of its buffer, within the limits on its length.
+        scale: A factor for `MAX_BUCKET_LENGTH`.
+        min_scale: A factor for `MIN_BUCKET_LENGTH`.
 
     Attributes:
-        all: the buckets, in the order in which a backward pass probably fills them.
-        slots: the place of each gradient in the buffers that are cut into buckets.
+        all: The buckets, in the order in which a backward pass probably fills them.
+        members: The parameters of each dtype and device.
+        allocators: For each gradient, a function that returns an empty tensor that is stored as planned.
     """
 
     def __init__(self, parameters: Sequence[Tensor], part: float, scale: int = 1, min_scale: float = 1.0) -> None:
         self.parameters = list(parameters)
         self._layout = Layout(self.parameters, shared=False)
-        self.slots = self._layout.slots
+        self.members = self._layout.members
+        self._slots = self._layout.slots
         self._part = part
         self._min_scale = min_scale
-        self._zeros: dict[tuple[int, int], Tensor] = {}
         self._kinds = list(map(kind_of, self.parameters))
+        self._is_complex = any(parameter.is_complex() for parameter in self.parameters)
+        # The dtype, the strides, and the flags for lazy negation and conjugation that each gradient should have.
+        self._forms = [(p.dtype, slot.stride, False, False) for p, slot in zip(parameters, self._slots, strict=True)]
+        self.allocators = [
+            partial(torch.empty_strided, slot.shape, slot.stride, dtype=p.dtype, device=p.device)
+            for p, slot in zip(parameters, self._slots, strict=True)
+        ]
         self._converted: tuple[int, Tensor] | None = None
+        self._views = WeakIdKeyDictionary()
         self.cut(scale)
 
     def cut(self, scale: int) -> None:
@@ -96,7 +139,7 @@ class Buckets:
     def _cut(self, buffer: int, limit: int) -> list[Bucket]:
         dtype, _ = self._layout.kinds[buffer]
         width = 2 if dtype.is_complex else 1
-        slots = {index: self.slots[index] for index in self._layout.members[buffer]}
+        slots = {index: self._slots[index] for index in self.members[buffer]}
         spans = {index: (slot.offset * width, slot.end * width) for index, slot in slots.items()}
         bounds = [count_blocks(self._layout.lengths[buffer] * width) * BLOCK]
         length = min(max(self._min_scale * MIN_BUCKET_LENGTH, self._part * bounds[0]), limit)
@@ -107,11 +150,24 @@ class Buckets:
                 bounds.append(bounds[-1] - limit)
             if bounds[-1] - begin >= length or begin == 0 < bounds[-1]:
                 bounds.append(begin)
-        return [Bucket(buffer, begin, end, find_parts(spans, begin, end)) for end, begin in pairwise(bounds)]
+        return [self._plan(buffer, begin, end, find_parts(spans, begin, end), width) for end, begin in pairwise(bounds)]
+
+    def _plan(self, buffer: int, begin: int, end: int, parts: tuple[Part, ...], width: int) -> Bucket:
+        places: list[tuple[Sequence[int], Sequence[int], int]] = []
+        paddings = []
+        for part in parts:
+            slot = self._slots[part.member]
+            offset = part.offset // width
+            length = (part.end - part.begin) // width
+            places.append((slot.shape, slot.stride, offset) if part.is_whole else ((length,), (1,), offset))
+            if part.padding:
+                paddings.append(((part.padding // width,), (1,), offset + length))
+        return Bucket(buffer, begin, end, parts, [part.member for part in parts], [*places, *paddings])
 
     def fit(self, indices: Sequence[int]) -> bool:
         """Return whether some parameters still have their planned shapes, dtypes and devices."""
-        return [kind_of(self.parameters[index]) for index in indices] == [self._kinds[index] for index in indices]
+        kinds = map(kind_of, map(self.parameters.__getitem__, indices))
+        return all(map(eq, kinds, map(self._kinds.__getitem__, indices)))
 
     def memory_for(self, bucket: Bucket) -> Tensor:
         """Return a vector for the real numbers of a bucket.
@@ -128,121 +184,127 @@ class Buckets:
             self._kept[key] = memory
         return memory
 
+    def views(self, bucket: Bucket, memory: Tensor) -> list[Tensor]:
+        """Return the views of a bucket's `places` in a vector. They are kept for as long as that vector is."""
+        views = self._views.get(memory)
+        if views is None:
+            assert memory.storage_offset() == 0
+            dtype, _ = self._layout.kinds[bucket.buffer]
+            with torch.inference_mode(False):
+                # Views of the vector itself would keep it alive.
+                views = list(starmap(memory.data.view(dtype).as_strided, bucket.places))
+            self._views[memory] = views
+        return views
+
+    @torch.no_grad()
     def gather(self, bucket: Bucket) -> Tensor:
         """Return a copy of the gradients of a bucket, with zeros for those that are missing."""
         memory = self.memory_for(bucket)
-        pieces = []
-        for member, begin, end, padding, is_whole in bucket.parts:
-            gradient = self._flat_gradient(member)
-            if gradient is None:
-                pieces.append(memory.new_zeros(end - begin))
-            else:
-                pieces.append(gradient if is_whole else gradient[begin:end])
-            if padding:
-                pieces.append(self._padding(bucket.buffer, padding, memory))
-        return torch.cat(pieces, out=memory)
-
-    def _padding(self, buffer: int, length: int, like: Tensor) -> Tensor:
-        if (buffer, length) not in self._zeros:
-            self._zeros[buffer, length] = like.new_zeros(length)
-        return self._zeros[buffer, length]
+        views = self.views(bucket, memory)
+        gradients = [self.parameters[member].grad for member in bucket.members]
+        for place in self.find_unplanned(bucket.members, gradients):
+            if (gradient := gradients[place]) is not None:
+                gradients[place] = self._convert_once(bucket.members[place], gradient)
+        targets, sources = bucket.pair_up(views, gradients)
+        if sources:
+            torch._foreach_copy_(targets, sources)
+        if len(targets) < len(views):
+            missing = [view for view, gradient in zip(views, gradients, strict=False) if gradient is None]
+            torch._foreach_zero_(missing + views[len(gradients) :])
+        return memory
 
     def view_of(self, bucket: Bucket) -> Tensor | None:
         """Return the gradient of a bucket without a copy, if it lies within one tensor in main memory."""
-        member, begin, end, padding, _ = bucket.parts[0]
-        gradient = self.parameters[member].grad
-        if len(bucket.parts) > 1 or padding or gradient is None or not gradient.is_cpu:
+        part = bucket.parts[0]
+        gradient = self.parameters[part.member].grad
+        if len(bucket.places) > 1 or gradient is None or not gradient.is_cpu:
             return None
-        return flat_view(gradient)[begin:end] if self.is_stored_alike(member, gradient) else None
+        return None if self.find_unplanned(bucket.members, [gradient]) else flat_view(gradient)[part.begin : part.end]
 
-    def _flat_gradient(self, index: int) -> Tensor | None:
-        gradient = self.parameters[index].grad
-        if gradient is None:
-            return None
-        if self.is_stored_alike(index, gradient):
-            return flat_view(gradient)
+    def convert(self, index: int, gradient: Tensor) -> Tensor:
+        """Return a dense copy of a gradient that is stored as planned."""
+        return self.allocators[index]().copy_(gradient.detach().to_dense())
+
+    def _convert_once(self, index: int, gradient: Tensor) -> Tensor:
         # A large sparse gradient reaches into many buckets.
         if self._converted is None or self._converted[0] != index:
-            self._converted = index, flat_view(self.allocate(index).copy_(gradient.detach().to_dense()))
+            self._converted = index, self.convert(index, gradient)
         return self._converted[1]
 
     def end_gathering(self) -> None:
         """Forget what was read of the gradients, since the script may change them now."""
         self._converted = None
 
-    def allocate(self, index: int) -> Tensor:
-        """Return a tensor for the gradient of a parameter, whose values lie in the order of the buckets."""
-        slot = self.slots[index]
-        dtype, device = self._layout.kinds[slot.buffer]
-        return torch.empty_strided(slot.shape, slot.stride, dtype=dtype, device=device)
+    def find_unplanned(self, indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[int]:
+        """Return the places in the list of the gradients that are missing, or not stored like those of `allocators`."""
+        tensors = [g if type(g) is Tensor and g.layout is torch.strided else UNPLANNED for g in gradients]
+        forms = list(
+            zip(
+                map(attrgetter("dtype"), tensors),
+                map(Tensor.stride, tensors),
+                map(Tensor.is_neg, tensors),
+                map(Tensor.is_conj, tensors) if self._is_complex else repeat(False),
+                strict=False,
+            )
+        )
+        places = compress(count(), map(ne, forms, map(self._forms.__getitem__, indices)))
+        return [at for at in places if tensors[at] is UNPLANNED or not self._accept(indices[at], forms[at])]
 
-    def in_order(self, index: int, gradient: Tensor) -> Tensor:
-        """Return a dense gradient, or a copy of it, whose memory has the order of the buckets."""
-        slot = self.slots[index]
-        if gradient.stride() == slot.stride or has_strides_of(gradient, slot):
-            return gradient
-        return self.allocate(index).copy_(gradient)
-
-    def is_stored_alike(self, index: int, gradient: Tensor) -> bool:
-        """Return whether the memory of a gradient is like that from `allocate`."""
-        if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_neg():
+    def _accept(self, index: int, form: tuple[torch.dtype, tuple[int, ...], bool, bool]) -> bool:
+        """Return whether a form differs only in the strides of dimensions of size 1, and then expect it from now on."""
+        dtype, strides, is_neg, is_conj = form
+        slot = self._slots[index]
+        if is_neg or is_conj or dtype is not self._forms[index][0] or len(strides) != len(slot.stride):
             return False
-        dtype = self._kinds[index][1]
-        if dtype.is_complex and gradient.is_conj():
+        if any(size != 1 and own != other for size, own, other in zip(slot.shape, strides, slot.stride, strict=True)):
             return False
-        slot = self.slots[index]
-        has_strides = gradient.stride() == slot.stride or has_strides_of(gradient, slot)
-        return has_strides and gradient.dtype is dtype
+        self._forms[index] = form
+        return True
 
 
 class Destination:
     """Writes the means of all buckets to `.grad`, in place where that is possible.
 
     Args:
-        buckets: have the parameters.
-        is_dense: for each parameter, whether it has a dense gradient on any rank.
-        is_sparse: the same for a sparse one.
+        buckets: The buckets and their parameters.
+        is_dense: For each parameter, whether it has a dense gradient on any rank.
+        is_sparse: For each parameter, whether it has a sparse gradient on any rank.
     """
 
     def __init__(self, buckets: Buckets, is_dense: Sequence[bool], is_sparse: Sequence[bool]) -> None:
         self._buckets = buckets
         self._is_dense = is_dense
         self._new: dict[int, Tensor] = {}
-        self._vectors: dict[int, Tensor] = {}
         self._copies: dict[int, tuple[Tensor, list[Tensor], list[Tensor]]] = {}
-        for index, parameter in enumerate(buckets.parameters):
-            gradient = parameter.grad
-            if not (is_dense[index] or is_sparse[index]):
-                parameter.grad = None
-                continue
-            if gradient is None or not (is_dense[index] and buckets.is_stored_alike(index, gradient)):
-                gradient = buckets.allocate(index)
-                self._new[index] = gradient
-            self._vectors[index] = flat_view(gradient)
+        gradients = [p.grad if has_mean else None for p, has_mean in zip(buckets.parameters, is_dense, strict=True)]
+        for index in buckets.find_unplanned(range(len(gradients)), gradients):
+            if is_dense[index] or is_sparse[index]:
+                self._new[index] = buckets.allocators[index]()
+                gradients[index] = self._new[index]
+            else:
+                buckets.parameters[index].grad = None
+        # A write through `data` leaves a gradient's history and version as they are.
+        self._targets = [None if gradient is None else gradient.data for gradient in gradients]
 
     def direct_targets(self, bucket: Bucket) -> list[Tensor]:
         """Return the parts of the gradients that fill a bucket, or nothing if its mean should be copied to them."""
         # Unpacking takes a call for each part. A GPU copies faster than its host launches kernels.
         are_long = bucket.end - bucket.begin >= len(bucket.parts) * MIN_DIRECT_LENGTH
-        if len(bucket.parts) > 1 and not (are_long and self._buckets.parameters[bucket.parts[0].member].is_cpu):
+        if len(bucket.parts) > 1 and not (are_long and self._buckets.parameters[bucket.members[0]].is_cpu):
             return []
         targets = []
-        for member, begin, end, padding, _ in bucket.parts:
-            if padding or (end - begin) % BLOCK or member not in self._vectors:
+        for part in bucket.parts:
+            target = self._targets[part.member]
+            if part.padding or (part.end - part.begin) % BLOCK or target is None:
                 return []
-            targets.append(self._vectors[member][begin:end])
+            targets.append(flat_view(target)[part.begin : part.end])
         return targets
 
     def prepare(self, bucket: Bucket, mean: Tensor) -> None:
         """Create the views with which `write` copies from this vector."""
-        lengths: list[int] = []
-        targets = {}
-        for member, begin, end, padding, is_whole in bucket.parts:
-            if (vector := self._vectors.get(member)) is not None:
-                targets[len(lengths)] = vector if is_whole else vector[begin:end]
-            lengths += [end - begin, padding] if padding else [end - begin]
-        pieces = mean.split_with_sizes(lengths)
-        self._copies[id(mean)] = mean, list(targets.values()), [pieces[place] for place in targets]
+        gradients = [self._targets[member] for member in bucket.members]
+        sources, targets = bucket.pair_up(self._buckets.views(bucket, mean), gradients)
+        self._copies[id(mean)] = mean, targets, sources
 
     def write(self, bucket: Bucket, mean: Tensor) -> None:
         """Copy the mean of a bucket to its gradients."""
@@ -254,15 +316,16 @@ class Destination:
 
     def close(self) -> None:
         """Give the parameters the gradients that could not be written in place."""
-        for index, mean in self._new.items():
-            parameter = self._buckets.parameters[index]
+        parameters = [self._buckets.parameters[index] for index in self._new]
+        have_strides = map(eq, map(Tensor.stride, parameters), map(Tensor.stride, self._new.values()))
+        for (index, mean), parameter, has_strides in zip(self._new.items(), parameters, have_strides, strict=True):
             gradient = parameter.grad
             if not self._is_dense[index]:
                 parameter.grad = mean.to_sparse(1)
             elif gradient is not None and is_packed(gradient):
                 # Scripts and CUDA graphs may hold this tensor.
                 gradient.data.copy_(mean)
-            elif mean.stride() == parameter.stride():
+            elif has_strides:
                 parameter.grad = mean
             else:
                 parameter.grad = torch.empty_like(parameter).copy_(mean)
@@ -276,7 +339,8 @@ def find_parts(spans: dict[int, tuple[int, int]], begin: int, end: int) -> tuple
     for (index, (first, last)), next_first in zip(inside.items(), following, strict=True):
         is_whole = begin <= first and last <= end
         last = min(last, end)
-        parts.append(Part(index, max(first, begin) - first, last - first, next_first - last, is_whole))
+        start = max(first, begin)
+        parts.append(Part(index, start - first, last - first, start - begin, next_first - last, is_whole))
     return tuple(parts)
 
 
@@ -288,11 +352,6 @@ def flat_view(gradient: Tensor) -> Tensor:
     return as_real(values) if values.dtype.is_complex else values
 
 
-def has_strides_of(tensor: Tensor, slot: Slot) -> bool:
-    strides = tensor.stride()
-    return all(size == 1 or own == other for size, own, other in zip(slot.shape, strides, slot.stride, strict=True))
-
-
 def is_packed(tensor: Tensor) -> bool:
     """Return whether the values of a tensor fill one range of memory, in any order."""
     if tensor.layout != torch.strided:
@@ -302,4 +361,5 @@ def is_packed(tensor: Tensor) -> bool:
 
 @lru_cache(maxsize=1024)
 def has_no_gaps(shape: torch.Size, strides: tuple[int, ...]) -> bool:
+    """Return whether a tensor with this shape and these strides fills one range of memory."""
     return torch.empty_like(torch.empty_strided(shape, strides, device="meta")).stride() == strides

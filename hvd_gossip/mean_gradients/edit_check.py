@@ -9,9 +9,10 @@ is its entry of the largest magnitude.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
+from itertools import repeat
 from typing import NamedTuple
 
 import numpy as np
@@ -29,6 +30,8 @@ __all__ = ["EditCheck"]
 
 LENGTH = 32
 """The number of entries in the sample of a gradient, without its peak."""
+MAX_COPIED_LENGTH = 1024
+"""Vectors up to this length, such as biases, are copied and sampled later. Creating a view would take longer."""
 ALERT_STEPS = 64
 """Peaks are sampled for this many steps after an edit."""
 ROUNDINGS = 4
@@ -41,10 +44,10 @@ class Sample(NamedTuple):
     """Some entries of the gradients, which stay on their devices until they are read.
 
     Attributes:
-        indices: for each vector, the parameters that have entries in it.
-        vectors: one for each dtype and device.
-        peaks: the position of the peak, for the parameters whose last entry it is.
-        sparse: the parameters that were left out because their gradients are sparse.
+        indices: For each vector, the parameters that have entries in it.
+        vectors: One vector for each dtype and device. It has the entries of all parameters, and then their peaks.
+        peaks: The position of the peak, for the parameters whose peak was sampled.
+        sparse: The parameters that were left out because their gradients are sparse.
     """
 
     indices: list[list[int]]
@@ -54,10 +57,10 @@ class Sample(NamedTuple):
 
 
 class EditCheck:
-    """Checks what a script does to its gradients. Parameters are known by their indices in the buckets.
+    """Checks what a script does to its gradients. Parameters are identified by their indices in the buckets.
 
     Attributes:
-        has_seen_edit: whether this rank's gradients may have changed since `watch`.
+        has_seen_edit: Whether this rank's gradients may have changed since `watch`.
     """
 
     def __init__(self, buckets: Buckets, ranks: CollectiveChecks) -> None:
@@ -65,6 +68,9 @@ class EditCheck:
         self._ranks = ranks
         parameters = buckets.parameters
         self._sizes = [parameter.numel() for parameter in parameters]
+        self._lengths = np.minimum(self._sizes, LENGTH)
+        self._is_copied = [p.dim() == 1 and p.numel() <= MAX_COPIED_LENGTH for p in parameters]
+        self._longest_strides = np.maximum(1, (np.array(self._sizes, int) - 1) // (LENGTH - 1))
         self._checked = [index for index, size in enumerate(self._sizes) if size]
         self._versioned = [(index, parameters[index]) for index in self._checked]
         self._is_on_host = all(parameter.is_cpu for parameter in parameters)
@@ -184,56 +190,74 @@ class EditCheck:
         return self._buckets.parameters[indices[0]] if len(indices) else None
 
     def _read_versions(self) -> set[tuple[int, int, int]]:
-        return {(index, id(g), version_of(g)) for index, p in self._versioned if (g := p.grad) is not None}
+        indices = [index for index, parameter in self._versioned if parameter.grad is not None]
+        gradients = [gradient for _, parameter in self._versioned if (gradient := parameter.grad) is not None]
+        return set(zip(indices, map(id, gradients), map(version_of, gradients), strict=True))
+
+    def _dense_gradients(self, indices: Iterable[int]) -> tuple[dict[int, Tensor], list[int]]:
+        """Return the dense gradients in the order of the buckets, and the indices of the sparse ones."""
+        buckets = self._buckets
+        gradients = {index: gradient for index in indices if (gradient := buckets.parameters[index].grad) is not None}
+        present = list(gradients)
+        sparse = []
+        for index in [present[place] for place in buckets.find_unplanned(present, list(gradients.values()))]:
+            if gradients[index].is_sparse:
+                sparse.append(index)
+                del gradients[index]
+            else:
+                gradients[index] = buckets.convert(index, gradients[index])
+        return gradients, sparse
+
+    def _flatten(self, gradients: Mapping[int, Tensor], indices: list[int]) -> Iterable[Tensor]:
+        shapes = [(self._sizes[index],) for index in indices]
+        return map(Tensor.as_strided, map(gradients.__getitem__, indices), shapes, repeat((1,)))
 
     def _find_peaks(self) -> dict[int, Tensor]:
-        peaks = {}
-        for index in self._edited:
-            gradient = self._buckets.parameters[index].grad
-            if gradient is not None and not gradient.is_sparse:
-                values = self._buckets.in_order(index, gradient).as_strided((self._sizes[index],), (1,))
-                peaks[index] = values.abs().argmax(0, keepdim=True)
-        return peaks
+        gradients, _ = self._dense_gradients(self._edited)
+        magnitudes = map(Tensor.abs, self._flatten(gradients, list(gradients)))
+        return dict(zip(gradients, map(partial(torch.argmax, dim=0, keepdim=True), magnitudes), strict=True))
 
+    @torch.no_grad()
     def _take(self, peaks: Mapping[int, Tensor]) -> Sample:
-        indices = defaultdict[int, list[int]](list)
-        pieces = defaultdict[int, list[Tensor]](list)
-        sparse = []
-        for index in self._checked:
-            gradient = self._buckets.parameters[index].grad
-            if gradient is None:
+        gradients, sparse = self._dense_gradients(self._checked)
+        sample = Sample([], [], peaks, sparse)
+        for members in self._buckets.members:
+            copied = [index for index in members if self._is_copied[index] and index in gradients]
+            viewed = [index for index in members if not self._is_copied[index] and index in gradients]
+            indices = copied + viewed
+            if not indices:
                 continue
-            if gradient.is_sparse:
-                sparse.append(index)
-                continue
-            gradient = self._buckets.in_order(index, gradient)
-            size = self._sizes[index]
-            buffer = self._buckets.slots[index].buffer
-            indices[buffer].append(index)
-            pieces[buffer].append(gradient.as_strided((min(size, LENGTH),), (stride_for(size, self._steps),)))
-            if index in peaks:
-                pieces[buffer].append(gradient.as_strided((size,), (1,)).index_select(0, peaks[index]))
-        return Sample(list(indices.values()), [torch.cat(views) for views in pieces.values()], peaks, sparse)
+            entries = [gradients[index] for index in copied]
+            if viewed:
+                shapes = zip(self._lengths[viewed].tolist())
+                strides = zip(strides_for(self._longest_strides[viewed], self._steps).tolist())
+                entries += map(Tensor.as_strided, map(gradients.__getitem__, viewed), shapes, strides)
+            if peaks:
+                with_peak = [index for index in indices if index in peaks]
+                positions = map(peaks.__getitem__, with_peak)
+                entries += map(Tensor.index_select, self._flatten(gradients, with_peak), repeat(0), positions)
+            sample.indices.append(indices)
+            sample.vectors.append(torch.cat(entries))
+        return sample
 
     def _read(self, sample: Sample) -> np.ndarray:
         """Return a row for each parameter, with zeros for missing entries. This waits for a GPU."""
         rows = np.zeros((len(self._sizes), LENGTH + 1))
+        # The layout of each parameter's entries in its vector.
+        lengths = np.where(self._is_copied, self._sizes, self._lengths)
+        strides = np.where(self._is_copied, strides_for(self._longest_strides, self._steps), 1)
         for indices, vector in zip(sample.indices, sample.vectors, strict=True):
             values = vector.cpu().real.double().numpy()
-            begin = 0
-            for index in indices:
-                length = min(self._sizes[index], LENGTH)
-                rows[index, :length] = values[begin : begin + length]
-                begin += length
-                if index in sample.peaks:
-                    rows[index, LENGTH] = values[begin]
-                    begin += 1
+            ends = lengths[indices].cumsum()
+            places, columns = np.nonzero(np.arange(LENGTH) < self._lengths[indices, None])
+            owners = np.array(indices)[places]
+            rows[owners, columns] = values[ends[places] - lengths[owners] + columns * strides[owners]]
+            rows[[index for index in indices if index in sample.peaks], LENGTH] = values[ends[-1] :]
         return rows
 
 
-def stride_for(size: int, step: int) -> int:
-    """Return the distance between the sampled entries. They span at least seven eighths of a large gradient."""
-    longest = max(1, (size - 1) // (LENGTH - 1))
+def strides_for(longest: np.ndarray, step: int) -> np.ndarray:
+    """Return the distances between the sampled entries. They span at least seven eighths of a large gradient."""
     return longest - step * 7919 % (longest // 8 + 1)
 
 

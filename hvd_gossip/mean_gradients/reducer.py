@@ -34,8 +34,8 @@ SAMPLED_EVERY = 64
 REORDERED_EVERY = 128
 """After so many rounds, and after the first, the buckets are sorted by the order in which they were filled."""
 
-Receiver = Callable[[Tensor], None]
-"""Is called with each parameter as soon as a backward pass has accumulated its gradient."""
+Receiver = Callable[[int], None]
+"""Is called with the `id` of each parameter as soon as a backward pass has accumulated its gradient."""
 
 
 class Sender(Protocol):
@@ -131,10 +131,9 @@ class Reducer(Generic[SenderT]):
         self._overlaps = self._may_overlap()
         return self.add_gradient
 
-    def add_gradient(self, parameter: Tensor) -> None:
+    def add_gradient(self, key: int) -> None:
         """Take a gradient from a backward pass, and send the buckets that it completes if no more passes are due."""
         # Most gradients complete no bucket. They cost only operators here, which are faster than method calls.
-        key = id(parameter)
         if key not in self._indices:
             return
         index = self._indices[key]
@@ -150,7 +149,7 @@ class Reducer(Generic[SenderT]):
         if index in self._missing:
             del self._missing[index]
         if self._overlaps and not self._missing and self._may_overlap() and self.buckets.fit([index]):
-            self._send_complete_buckets(parameter)
+            self._send_complete_buckets(self.buckets.parameters[index])
 
     def end_pass(self) -> None:
         """Take the fingerprints of the final gradients if this round is a spot check without overlap."""

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.comm.runtime import job, stall
 from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.torch.engine.backward_passes import Stage
@@ -60,11 +59,6 @@ def waiting_runners() -> Iterator[OptimizerRunner]:
             yield runner
 
 
-def wholes_of(runner: OptimizerRunner) -> list[Tensor]:
-    """Return the trained parameters as the script knows them."""
-    return list(map(whole_of, runner.parameters.tensors))
-
-
 def average(runner: OptimizerRunner, call: Call) -> None:
     advice = f" {call.name} averages the gradients first, so it waits for all ranks. "
     if runner.backward_passes.allowed > 1 and call.intent is not Intent.SYNCHRONIZE:
@@ -88,13 +82,13 @@ def average_if_complete(runner: OptimizerRunner, call: Call) -> None:
     elif call.intent is Intent.CLIP or passes.stage is Stage.OWN:
         average(runner, call)
     if call.intent is Intent.READ and passes.allowed > 1:
-        passes.warnings.note_norm(wholes_of(runner))
+        passes.warnings.note_norm(runner.parameters.wholes)
 
 
 def runners_of(parameters: Sequence[Tensor]) -> Iterator[OptimizerRunner]:
     """Yield the waiting runners that train any of these parameters."""
     for runner in waiting_runners():
-        if not set(map(id, parameters)).isdisjoint(map(id, wholes_of(runner))):
+        if not set(map(id, parameters)).isdisjoint(map(id, runner.parameters.wholes)):
             yield runner
 
 
@@ -128,8 +122,9 @@ def average_gradients(tensors: list[Tensor]) -> list[Tensor]:
     added = []
     for runner in waiting_runners():
         given = set(map(id, tensors))
-        parameters = wholes_of(runner)
-        are_given = [id(p.grad) in given for p in parameters if p.grad is not None]
+        parameters = runner.parameters.wholes
+        gradients = [p.grad for p in parameters if p.grad is not None]
+        are_given = [key in given for key in map(id, gradients)]
         if any(are_given):
             missing = [p for p in parameters if p.grad is None] if all(are_given) else []
             average_if_complete(runner, Call("get_total_norm", Intent.READ))

@@ -144,6 +144,8 @@ def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int]) -> Tensor:
     word = torch.int32 if tensors[0].dtype.to_real().itemsize >= 4 else torch.int16
     if fused := KERNELS.triton(tensors[0].device):
         return fused.fingerprint(tensors, seeds, word.itemsize)
+    if plain_kernels(tensors[0]) is cpu:
+        return cpu.fingerprint(tensors, seeds, word.itemsize)
     totals = []
     for tensor, seed in zip(tensors, seeds, strict=True):
         words = as_real(tensor.detach().as_strided([tensor.numel()], [1])).view(word)

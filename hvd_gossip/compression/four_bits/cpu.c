@@ -357,14 +357,11 @@ weight_of(uint32_t position)
     return (mixed ^ mixed >> 15) | 1;
 }
 
-/* Return the fingerprint of so many integers of 2 or 4 bytes. */
-CLONES uint64_t
-fingerprint(const char *words, size_t length, int itemsize)
+/* Return the fingerprint of `length` integers of 2 or 4 bytes. */
+INLINE uint64_t
+fingerprint(const char *words, size_t length, int itemsize, const int32_t *weights)
 {
-    int32_t weights[COLUMNS];
     uint64_t total = 0;
-    for (int i = 0; i < COLUMNS; i++)
-        weights[i] = weight_of(i);
     for (size_t at = 0; at < length; at += COLUMNS / 4) {
         const char *part = words + at * itemsize;
         const int32_t *factors = weights + at % COLUMNS;
@@ -380,4 +377,15 @@ fingerprint(const char *words, size_t length, int itemsize)
         total += sum * weight_of(COLUMNS + at / COLUMNS);
     }
     return total;
+}
+
+/* Add the fingerprint of each of `count` tensors to its total. */
+CLONES void
+add_fingerprints(uint64_t *totals, const uint64_t *addresses, const uint64_t *lengths, size_t count, int itemsize)
+{
+    int32_t weights[COLUMNS];
+    for (int i = 0; i < COLUMNS; i++)
+        weights[i] = weight_of(i);
+    for (size_t i = 0; i < count; i++)
+        totals[i] += fingerprint((const char *)(uintptr_t)addresses[i], lengths[i], itemsize, weights);
 }

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import ctypes
+from array import array
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from hvd_gossip.compression.four_bits.reference import BLOCK
@@ -17,10 +20,7 @@ __all__ = ["add_up", "fingerprint", "first_sizes", "library", "pack", "unpack"]
 @lru_cache(maxsize=1)
 def library() -> Any:
     """Return the compiled functions, or None if the package was installed without a compiler."""
-    functions = load_library("hvd_gossip.compression.four_bits._cpu")
-    if functions:
-        functions.fingerprint.restype = ctypes.c_int64
-    return functions
+    return load_library("hvd_gossip.compression.four_bits._cpu")
 
 
 def first_sizes(sizes: Tensor, mean: Tensor) -> None:
@@ -47,10 +47,14 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
     library().unpack(out, address(packed), address(sizes), blocks_of(sizes), ctypes.c_int32(growth or 0))
 
 
-def fingerprint(tensor: Tensor) -> int:
-    """Return the fingerprint of a tensor whose values fill one range of memory."""
-    itemsize = 2 if tensor.dtype.to_real().itemsize < 4 else 4
-    return int(library().fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes // itemsize), itemsize))
+def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Tensor:
+    """Return a number for each tensor that changes with the words in its memory, their order and its seed."""
+    totals = array("q", seeds)
+    addresses = array("Q", map(Tensor.data_ptr, tensors))
+    lengths = array("Q", [tensor.nbytes // word_bytes for tensor in tensors])
+    columns = [ctypes.c_void_p(column.buffer_info()[0]) for column in (totals, addresses, lengths)]
+    library().add_fingerprints(*columns, ctypes.c_size_t(len(tensors)), word_bytes)
+    return torch.frombuffer(totals, dtype=torch.int64)
 
 
 def address(tensor: Tensor) -> ctypes.c_void_p:

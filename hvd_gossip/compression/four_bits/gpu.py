@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import accumulate, count, repeat
 
 import torch
 import triton
@@ -34,7 +35,6 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     magnitude_of,
     to_words,
 )
-from hvd_gossip.mixing.kernels.segments import build_numbered_table
 from hvd_gossip.utils import accelerator
 
 __all__ = ["add_up", "fingerprint", "pack", "unpack"]
@@ -56,6 +56,9 @@ MIN_RANGE = tl.constexpr(reference.MIN_RANGE)
 NEAR_OVERFLOW = tl.constexpr(reference.NEAR_OVERFLOW)
 COLUMNS = tl.constexpr(reference.COLUMNS)
 ODD = tl.constexpr(reference.ODD)
+TILE_LENGTH = ROWS.value * BLOCK.value
+NUMBERED_ENTRY = struct.Struct(f"qqqdq{8 * (ENTRY.value - 5)}x")
+"""A `Segment` of `blocks.h` with a single tensor, whose factor is the index of that tensor."""
 
 
 def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
@@ -80,10 +83,12 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
 
 def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Tensor:
     """Return a number for each tensor that changes with the words in its memory, their order and its seed."""
-    table, tiles = build_numbered_table(tensors, word_bytes)
+    lengths = [tensor.nbytes // word_bytes for tensor in tensors]
+    *first_tiles, tiles = accumulate([-(-length // TILE_LENGTH) for length in lengths], initial=0)
+    segments = map(NUMBERED_ENTRY.pack, lengths, repeat(1), first_tiles, count(), map(Tensor.data_ptr, tensors))
     # The sums lie behind the table, so that they need no launch of their own to start from the seeds.
-    table += struct.pack(f"{len(seeds)}q", *seeds)
-    entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), tensors[0].device)
+    table = bytearray().join([*segments, struct.pack(f"{len(seeds)}q", *seeds)])
+    entries = accelerator.to_device(torch.frombuffer(table, dtype=torch.int64), tensors[0].device)
     launch(fingerprint_kernel, tiles, entries, len(tensors), is_short=word_bytes == 2)
     return entries[-len(seeds) :]
 
@@ -94,7 +99,7 @@ def is_whole(values: Tensor) -> bool:
 
 
 def count_tiles(sizes: Tensor) -> int:
-    return -(-sizes.numel() // (ROWS.value * BLOCK.value))
+    return -(-sizes.numel() // TILE_LENGTH)
 
 
 def as_words(tensor: Tensor) -> Tensor:

@@ -142,7 +142,7 @@ class BackwardPasses:
             if is_extra and not passes.is_lenient:
                 passes._check_extra_pass()
             if passes._receiver is not None:
-                passes._receiver(parameter)
+                passes._receiver(key)
             passes._in_this_pass[key] = parameter
 
         return count
@@ -169,7 +169,7 @@ class BackwardPasses:
             if not is_eager or not is_in_backward():
                 self._counts[key] += 1
                 if self._receiver is not None:
-                    self._receiver(parameter)
+                    self._receiver(key)
                 return False
         if is_eager:
             self._backward_id = backward_id()

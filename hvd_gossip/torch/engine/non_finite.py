@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import State
 from hvd_gossip.algorithms.state import is_finite
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.accelerator import HostCopy
 from hvd_gossip.utils.torch_internals import calling_scaler, current_scale, set_found_overflow, sparse_entries
 from hvd_gossip.utils.user_warning import warn_user
@@ -143,8 +144,7 @@ class ScalerState(NamedTuple):
 
 def gradients_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
     """Return the gradients that an optimizer would step with, each once."""
-    parameters = {id(p): p for group in optimizer.param_groups for p in group["params"]}
-    return [p.grad for p in parameters.values() if p.grad is not None]
+    return [p.grad for p in parameters_of(optimizer) if p.grad is not None]
 
 
 def unscale(optimizer: Any) -> ScalerState:
@@ -154,6 +154,7 @@ def unscale(optimizer: Any) -> ScalerState:
     overflow = bool(optimizer.found_inf)
     if optimizer.grad_scale is not None:
         inverse = 1.0 / float(optimizer.grad_scale)
+        # On a CPU, `_foreach_mul_` would round the factor to the dtype of 16-bit gradients.
         for gradient in gradients_of(optimizer):
             gradient.mul_(inverse)
     # An optimizer that unscales by itself finds nothing left to do.

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.layout import check_tensors
@@ -25,16 +26,17 @@ class OptimizerParameters:
     """Follows the trained parameters of an optimizer, while the script freezes, adds or converts them.
 
     Args:
-        optimizer: is not kept alive, so that an optimizer that is dropped gives its memory back at once.
-        names: the parameters' names by id.
-        world: the ranks, which must all have the same parameters.
+        optimizer: The optimizer. It is not kept alive, so that dropping it frees its memory at once.
+        names: The parameters' names by id.
+        world: The ranks, which must all have the same parameters.
 
     Attributes:
-        trained: finds the parameters of the next step.
-        tensors: those that `select` has found.
-        ids: their ids. This stays the same object.
-        positions: their positions in the optimizer.
-        kept_weights: the weights that the optimizer keeps besides the parameters. They follow the averages.
+        trained: Finds the parameters of the next step.
+        tensors: The parameters that `select` has found.
+        wholes: These parameters as the script knows them, which is not as shards.
+        ids: The ids of `tensors`. This stays the same object.
+        positions: Their positions in the optimizer.
+        kept_weights: The weights that the optimizer keeps besides the parameters. They follow the averages.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, names: Mapping[int, str], world: World) -> None:
@@ -43,6 +45,7 @@ class OptimizerParameters:
         self._world = world
         self.trained = TrainedParameters(optimizer)
         self.tensors: list[Tensor] = []
+        self.wholes: list[Tensor] = []
         self.ids: set[int] = set()
         self.positions: list[int] = []
         self.kept_weights = KeptWeights(None)
@@ -84,6 +87,7 @@ class OptimizerParameters:
         described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in tensors]
         self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
         self.tensors = tensors
+        self.wholes = list(map(whole_of, tensors))
         self._kinds = list(map(kind_of, tensors))
         self.ids.clear()
         self.ids.update(map(id, tensors))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from operator import sub
 from typing import Any
 
 from torch import Tensor
@@ -65,7 +66,7 @@ class EqualReplicas:
         return hash((step_count, *values, *self._count_writes(parameters)))
 
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:
-        return [version_of(parameter) - old for parameter, old in zip(parameters, self._versions, strict=False)]
+        return list(map(sub, map(version_of, parameters), self._versions))
 
     def make_equal(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, may_differ: bool) -> int:
         """Compare all values if that is needed or due, on all ranks together. Return the common step count."""

@@ -229,10 +229,11 @@ class Int4State:
     def _prepare(self, vector: Tensor, parameters: Sequence[Any], network: Network) -> Callable[[], None]:
         """Return the function that averages a bucket."""
         is_new = id(parameters[0]) not in self._numbers
-        for key, parameter in zip(map(id, parameters), parameters, strict=True):
-            if key not in self._numbers:
-                self._numbers[key] = (len(self._numbers), parameter)
-        members = tuple([self._numbers[key][0] for key in map(id, parameters)])
+        ids = list(map(id, parameters))
+        for identity, parameter in zip(ids, parameters, strict=True):
+            if identity not in self._numbers:
+                self._numbers[identity] = (len(self._numbers), parameter)
+        members = tuple([self._numbers[identity][0] for identity in ids])
         if is_new:
             self._first_buckets.add(members)
         if members in self._means and self._means[members].length == len(vector):

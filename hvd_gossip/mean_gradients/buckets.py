@@ -6,6 +6,7 @@ The place of each gradient is planned once. A step then hands whole lists of ten
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from itertools import compress, count, pairwise, repeat, starmap
@@ -14,7 +15,6 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
@@ -125,7 +125,7 @@ class Buckets:
             for p, slot in zip(parameters, self._slots, strict=True)
         ]
         self._converted: tuple[int, Tensor] | None = None
-        self._views = WeakIdKeyDictionary()
+        self._views: dict[int, list[Tensor]] = {}
         self.cut(scale)
 
     def cut(self, scale: int) -> None:
@@ -186,15 +186,15 @@ class Buckets:
 
     def views(self, bucket: Bucket, memory: Tensor) -> list[Tensor]:
         """Return the views of a bucket's `places` in a vector. They are kept for as long as that vector is."""
-        views = self._views.get(memory)
-        if views is None:
+        key = id(memory)
+        if key not in self._views:
             assert memory.storage_offset() == 0
             dtype, _ = self._layout.kinds[bucket.buffer]
             with torch.inference_mode(False):
                 # Views of the vector itself would keep it alive.
-                views = list(starmap(memory.data.view(dtype).as_strided, bucket.places))
-            self._views[memory] = views
-        return views
+                self._views[key] = list(starmap(memory.data.view(dtype).as_strided, bucket.places))
+            weakref.finalize(memory, self._views.pop, key).atexit = False
+        return self._views[key]
 
     @torch.no_grad()
     def gather(self, bucket: Bucket) -> Tensor:
@@ -204,7 +204,7 @@ class Buckets:
         gradients = [self.parameters[member].grad for member in bucket.members]
         for place in self.find_unplanned(bucket.members, gradients):
             if (gradient := gradients[place]) is not None:
-                gradients[place] = self._convert_once(bucket.members[place], gradient)
+                gradients[place] = self._convert(bucket.members[place], gradient)
         targets, sources = bucket.pair_up(views, gradients)
         if sources:
             torch._foreach_copy_(targets, sources)
@@ -221,14 +221,15 @@ class Buckets:
             return None
         return None if self.find_unplanned(bucket.members, [gradient]) else flat_view(gradient)[part.begin : part.end]
 
-    def convert(self, index: int, gradient: Tensor) -> Tensor:
-        """Return a dense copy of a gradient that is stored as planned."""
-        return self.allocators[index]().copy_(gradient.detach().to_dense())
+    def in_order(self, index: int, gradient: Tensor) -> Tensor:
+        """Return a dense gradient, or a copy of it, whose memory has the order of the buckets."""
+        return gradient if gradient.stride() == self._forms[index][1] else self.allocators[index]().copy_(gradient)
 
-    def _convert_once(self, index: int, gradient: Tensor) -> Tensor:
+    def _convert(self, index: int, gradient: Tensor) -> Tensor:
+        """Return a dense copy of a gradient that is stored as planned."""
         # A large sparse gradient reaches into many buckets.
         if self._converted is None or self._converted[0] != index:
-            self._converted = index, self.convert(index, gradient)
+            self._converted = index, self.allocators[index]().copy_(gradient.detach().to_dense())
         return self._converted[1]
 
     def end_gathering(self) -> None:

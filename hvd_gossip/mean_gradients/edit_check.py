@@ -205,7 +205,7 @@ class EditCheck:
                 sparse.append(index)
                 del gradients[index]
             else:
-                gradients[index] = buckets.convert(index, gradients[index])
+                gradients[index] = buckets.in_order(index, gradients[index])
         return gradients, sparse
 
     def _flatten(self, gradients: Mapping[int, Tensor], indices: list[int]) -> Iterable[Tensor]:

@@ -187,15 +187,16 @@ class BucketMean:
         """Take a mean that is still packed, and spread it over vectors that each begin with a new block."""
         unfilled = deque(vectors)
         for sizes, packed in self.packed_means:
-            while len(sizes):
+            done = 0
+            while rest := sizes.numel() - done * BLOCK:
                 vector = unfilled.popleft()
-                if len(vector) > len(sizes):
-                    unfilled.appendleft(vector[len(sizes) :])
-                    vector = vector[: len(sizes)]
-                blocks = count_blocks(len(vector))
-                four_bits.unpack(packed[: blocks * BLOCK_BYTES], sizes[: blocks * BLOCK], vector, age)
-                packed = packed[blocks * BLOCK_BYTES :]
-                sizes = sizes[blocks * BLOCK :]
+                if vector.numel() > rest:
+                    unfilled.appendleft(vector[rest:])
+                    vector = vector[:rest]
+                end = done + count_blocks(vector.numel())
+                blocks = packed[done * BLOCK_BYTES : end * BLOCK_BYTES]
+                four_bits.unpack(blocks, sizes[done * BLOCK : end * BLOCK], vector, age)
+                done = end
         self._finish(age)
 
     def _finish(self, age: int | None) -> None:

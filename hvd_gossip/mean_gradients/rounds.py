@@ -139,7 +139,8 @@ class Rounds:
 
     def rest(self) -> None:
         """Wait briefly for the second thread. Its calls of MPI also advance what the main thread has started."""
-        concurrent.futures.wait(self._tasks[-1:], REST_SECONDS)
+        if self._tasks:
+            concurrent.futures.wait(self._tasks[-1:], REST_SECONDS)
 
     def finish(self) -> None:
         """Average the remaining buckets. On a GPU, only the current stream waits for the results."""

@@ -1,6 +1,7 @@
 """The 4-bit format of gradients, alone and in the mean of simulated replicas."""
 
 import math
+import weakref
 
 import pytest
 import torch
@@ -136,3 +137,30 @@ def test_a_gradient_of_any_form_returns_from_its_bucket(form, dtype):
     destination.write(bucket, 2 * values)
     destination.close()
     assert torch.equal(parameter.grad, expected)
+
+
+def test_a_bucket_frees_its_views_with_its_vector():
+    flat = Buckets([torch.zeros(7, 7), torch.zeros(3)], 1)
+    (bucket,) = flat.all
+    vector = torch.zeros(bucket.end)
+    view = weakref.ref(flat.views(bucket, vector)[0])
+    assert flat.views(bucket, vector)[0] is view()
+    del vector
+    assert view() is None
+
+
+def test_a_bucket_keeps_nothing_of_its_last_mean():
+    parameters = [torch.zeros(2, 3, 2, 2).to(memory_format=torch.channels_last), torch.zeros(3), torch.zeros(5)]
+    flat = Buckets(parameters, 1)
+    (bucket,) = flat.all
+    flat.gather(bucket).fill_(torch.nan)
+    parameters[0].grad = torch.arange(24.0).view(2, 3, 2, 2)
+    expected = torch.zeros(bucket.end)
+    expected[:24] = parameters[0].grad.permute(0, 2, 3, 1).flatten()
+    assert torch.equal(flat.gather(bucket), expected)
+
+
+def test_the_stride_of_a_dimension_of_size_one_does_not_matter():
+    flat = Buckets([torch.zeros(4, 1, 3)], 1)
+    for strides, is_planned in [((3, 99, 1), True), ((1, 99, 4), False), ((3, 3, 1), True), ((0, 0, 0), False)]:
+        assert flat.find_unplanned([0], [torch.empty_strided((4, 1, 3), strides)]) == ([] if is_planned else [0])

@@ -87,7 +87,7 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
     if fused := KERNELS.triton(values.device, values.dtype):
         fused.pack(packed, new_errors, values, errors, sizes)
         return packed, new_errors
-    for at, place in pieces(len(values), BLOCK_BYTES):
+    for at, place in pieces(values.numel(), BLOCK_BYTES):
         plain_kernels(values).pack(packed[place], new_errors[at], in_float32(values[at]), errors[at], sizes[at])
     return packed, new_errors
 
@@ -102,7 +102,7 @@ def add_up(
     if fused := KERNELS.triton(parts.device):
         fused.add_up(packed, new_errors, parts, factor, errors, sizes)
         return packed, new_errors
-    for at, place in pieces(len(sizes), BLOCK_BYTES):
+    for at, place in pieces(sizes.numel(), BLOCK_BYTES):
         plain_kernels(parts).add_up(packed[place], new_errors[at], parts[:, place], factor, errors[at], sizes[at])
     return packed, new_errors
 
@@ -117,12 +117,12 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | 
         fused.unpack(out, packed, sizes, growth)
         return out
     kernels = plain_kernels(packed)
-    for at, place in pieces(len(out), BLOCK_BYTES):
+    for at, place in pieces(out.numel(), BLOCK_BYTES):
         target = out[at]
         values = target if is_in_float32(target) else torch.empty_like(sizes[at], dtype=torch.float32)
         kernels.unpack(values, packed[place], sizes[at], growth)
         if values is not target:
-            target.copy_(values[: len(target)])
+            target.copy_(values[: target.numel()])
     return out
 
 
@@ -135,7 +135,7 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
     if fused := KERNELS.triton(packed.device):
         fused.unpack(None, packed, sizes, growth_at(age))
         return
-    for at, place in pieces(len(sizes), BLOCK_BYTES):
+    for at, place in pieces(sizes.numel(), BLOCK_BYTES):
         plain_kernels(packed).unpack(None, packed[place], sizes[at], growth_at(age))
 
 
@@ -160,17 +160,17 @@ def growth_at(age: int) -> int:
 
 
 def allocate_packed(sizes: Tensor) -> Tensor:
-    return sizes.new_empty(len(sizes) // BLOCK * BLOCK_BYTES, dtype=torch.uint8)
+    return sizes.new_empty(sizes.numel() // BLOCK * BLOCK_BYTES, dtype=torch.uint8)
 
 
 def is_in_float32(values: Tensor) -> bool:
     """Return whether a vector consists of whole blocks of float32."""
-    return values.dtype == torch.float32 and len(values) % BLOCK == 0
+    return values.dtype == torch.float32 and values.numel() % BLOCK == 0
 
 
 def in_float32(values: Tensor) -> Tensor:
-    if len(values) % BLOCK:
-        values = F.pad(values, (0, -len(values) % BLOCK))
+    if values.numel() % BLOCK:
+        values = F.pad(values, (0, -values.numel() % BLOCK))
     return values.float()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from operator import attrgetter
+from operator import attrgetter, is_
 from typing import Any
 
 import torch
@@ -72,7 +72,7 @@ class OptimizerParameters:
     def have_changed(self) -> bool:
         """Return whether the next step has other parameters than `tensors`, or other shapes, dtypes or devices."""
         found = self.find_trained()
-        return list(map(id, found)) != list(map(id, self.tensors)) or list(map(kind_of, found)) != self._kinds
+        return list(map(kind_of, found)) != self._kinds or not all(map(is_, found, self.tensors))
 
     def select(self) -> None:
         """Continue with the parameters of the next step, on all ranks together.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import repeat
 from operator import sub
 from typing import Any
 
@@ -132,6 +133,6 @@ def options_of(optimizer: Optimizer) -> dict[tuple[int, str], Any]:
     for index, group in enumerate(optimizer.param_groups):
         for name in sorted(group):
             numbers = group[name] if isinstance(group[name], tuple) else (group[name],)
-            if all(isinstance(number, int | float) for number in numbers):
+            if all(map(isinstance, numbers, repeat((int, float)))):
                 options[index, name] = group[name]
     return options

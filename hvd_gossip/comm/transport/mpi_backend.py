@@ -203,7 +203,9 @@ class ChunkedBackend(MpiBackend):
         length = max(1, self.chunk_bytes // sent.tensor.itemsize)
         offsets = range(0, max([*sent.lengths, *received.lengths]), length)
         for offset in offsets:
-            chunks = [chunks_of(slices, offset, length) for slices in (sent, received)]
+            chunks = [sent, received]
+            if offsets.stop > length:
+                chunks = [chunks_of(slices, offset, length) for slices in chunks]
             self._unsent.append(partial(super().start, peers, *chunks))
         self._queued += len(offsets)
         self._call_bytes = len(sent.lengths) * self.chunk_bytes

@@ -110,12 +110,13 @@ class StageMean(WireFormat):
         self._packed.fill(values)
         unit = self._team.group.owners * unit_blocks(self._backend) * self._packed.block_bytes
         values = values.cpu() if self._backend.needs_staging else values
-        return F.pad(values, (0, -len(values) % unit)) if len(values) % unit else values
+        padding = -values.shape[0] % unit
+        return F.pad(values, (0, padding)) if padding else values
 
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        if not len(own):
+        if not own.shape[0]:
             return own
-        earlier_blocks = self._team.group.place * len(own) // self._packed.block_bytes
+        earlier_blocks = self._team.group.place * own.shape[0] // self._packed.block_bytes
         place = self._place._replace(first_block=self._place.first_block + earlier_blocks)
         if self._team.weights is None:
             total = own.clone()
@@ -128,11 +129,11 @@ class StageMean(WireFormat):
 
     def receiver(self, out: Tensor, results: Tensor, length: int) -> Tensor:
         is_staged = self._backend.needs_staging and accelerator.is_on_device(out)
-        return out if len(out) == length and not is_staged else results.new_empty(length)
+        return out if out.shape[0] == length and not is_staged else results.new_empty(length)
 
     def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
         if result is not out:
-            out.copy_(result[: len(out)])
+            out.copy_(result[: out.shape[0]])
 
 
 def unit_blocks(backend: Backend) -> int:
@@ -149,7 +150,7 @@ def cut_pieces(
     blocks = teams[0].group.owners * max(1, slice_bytes // SLICE_BLOCK_BYTES // unit) * unit
     numbers = count()
     for vector, result, (index, first_block, key) in zip(x, out, places, strict=True):
-        for begin in range(0, len(vector) // packed.block_bytes, blocks):
+        for begin in range(0, vector.shape[0] // packed.block_bytes, blocks):
             at = slice(begin * packed.block_bytes, (begin + blocks) * packed.block_bytes)
             place = Place(index, first_block + begin, (*key, next(numbers)))
             yield Piece(StageMean(backend, teams, packed, place), vector[at], result[at], (0, 0))

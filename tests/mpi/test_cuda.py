@@ -251,6 +251,19 @@ def test_the_memory_of_a_chunk_is_free_for_the_next_one(cuda, gpu, monkeypatch, 
     assert group.held_back == 0
 
 
+@on_two_ranks
+def test_chunks_grow_with_the_model(cuda, gpu, monkeypatch):
+    monkeypatch.setattr(batches, "CHUNK_BYTES", 64)
+    parameter = torch.nn.Parameter(torch.full((1 << 14,), float(hvd.rank()), device=gpu))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([parameter], lr=0.0), graph="ring", algorithm="dpsgd")
+    for _ in range(2):
+        start = sum(len(group.batches) for group in cuda.groups)
+        parameter.sum().backward()
+        optimizer.step()
+    [group] = cuda.groups
+    assert [nbytes for batch in group.batches[start:] for kind, _, nbytes in batch if kind == "send"] == [8192] * 8
+
+
 @pytest.mark.ranks(4, reason="the center of a star needs more neighbors than the other ranks")
 def test_chunks_shrink_on_all_ranks_if_one_has_many_neighbors(cuda, gpu, monkeypatch):
     monkeypatch.setattr("hvd_gossip.comm.transport.messages.MAX_RECEIVED_BYTES", 256)

@@ -29,6 +29,9 @@ __all__ = ["CompressedAverage", "CompressedResult", "MessageTransport", "Neighbo
 
 MAX_RECEIVED_BYTES = 512 << 20
 """For one chunk from each neighbor. Ada begins with 110 neighbors on 1,008 ranks, whose chunks would fill a GPU."""
+RECEIVED_PARTS = 8
+"""NCCL's chunks grow until one from each neighbor makes up this fraction of a vector. Each chunk costs the host about
+half a millisecond, so a large model would otherwise keep its GPU waiting."""
 
 
 class MessageTransport(BackendTransport):
@@ -68,11 +71,19 @@ class MessageTransport(BackendTransport):
         if not self._backend.is_mpi and topology.n * self._chunk_bytes > MAX_RECEIVED_BYTES:
             # Both ends of an edge must cut the same chunks, so the largest degree counts, and not that of this rank.
             share = MAX_RECEIVED_BYTES // max(1, topology.degree)
-            self._chunk_bytes = min(self._chunk_bytes, 1 << (share.bit_length() - 1))
+            self._chunk_bytes = min(self._chunk_bytes, power_of_two(share))
         if self._memory:
             sources = [rank for rank in row.sources.tolist() if rank in self._memory.segments]
             destinations = [rank for rank in row.destinations.tolist() if rank in self._memory.segments]
             self._near = self._memory.peers(sources, destinations)
+
+    def _chunk_length(self, vector: Tensor, dtype: torch.dtype) -> int:
+        """Return the number of values in a chunk of a vector that is sent as `dtype`. It is the same on all ranks."""
+        chunk_bytes = self._chunk_bytes
+        received_bytes = min(vector.numel() * dtype.itemsize // RECEIVED_PARTS, MAX_RECEIVED_BYTES)
+        if self._backend.is_nccl and received_bytes > chunk_bytes:
+            chunk_bytes = max(chunk_bytes, power_of_two(received_bytes // max(1, self._edges.degree)))
+        return chunk_bytes // dtype.itemsize
 
     def keeps_cliques(self, topology: Topology) -> bool:
         cliques = topology.cliques
@@ -99,7 +110,7 @@ class MessageTransport(BackendTransport):
         streams = []
         for buffer in x:
             dtype = sent_dtype(buffer.dtype, self._compression)
-            length = self._chunk_bytes // dtype.itemsize
+            length = self._chunk_length(buffer, dtype)
             chunks = split(buffer, length)
             arrivals = self._backend.stream(peers, chunks, dtype, len(chunks) if starts_all else None)
             streams.append((buffer, dtype, length, chunks, arrivals))
@@ -125,6 +136,11 @@ class MessageTransport(BackendTransport):
     def free(self) -> None:
         if self._backend.is_mpi:
             self._graphs.free()
+
+
+def power_of_two(limit: int) -> int:
+    """Return the largest power of two that does not exceed a limit, or 0."""
+    return 1 << limit.bit_length() >> 1
 
 
 class NeighborAverage:

@@ -54,7 +54,7 @@ def per_tensor(values):
 
 def packed_squares(values, floor=None, limit=1.0):
     packed = torch.empty(len(values), math.ceil(values.shape[1] / 64) * few_bits.SQUARE_BYTES, dtype=torch.uint8)
-    few_bits.pack_squares([few_bits.Gradients(values, packed, floor)], limit)
+    few_bits.pack_matrix_squares(values, packed, floor, limit)
     return packed
 
 

@@ -15,8 +15,9 @@ import numpy as np
 import torch
 
 from hvd_gossip.algorithms.drift import TRIED_ROUNDS, Mix, find_drift, mixing_functions, tried_rounds
-from hvd_gossip.algorithms.feedback.local_update import Block, LocalUpdate, correction_factors, trained_parameters
+from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, correction_factors
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.feedback.trained import Block, trained_parameters
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.seeds import generator
 
@@ -112,16 +113,19 @@ class MomentumCorrection:
             peak_rates: the highest learning rate of each parameter group so far, which is updated in place.
             feedback: the loop that has applied the gain, or None.
         """
-        for block, (optimizer, _) in enumerate(blocks):
+        for index, block in enumerate(blocks):
+            trained = trained_parameters(block, feedback.trained_ids if feedback else None)
             if feedback:
-                stepping = feedback.updated[block]
+                stepping = np.isin(trained.positions, feedback.updated[index])
                 gains = feedback.gains.values
             else:
-                stepping = [t for t in trained_parameters(optimizer) if t.parameter.grad is not None]
-                gains = [1.0] * sum(len(group["params"]) for group in optimizer.param_groups)
-            update = self._updates.setdefault(block, LocalUpdate())
-            update.count_step(stepping)
-            update.prepare_correction(optimizer, stepping, gains, correction_factors(optimizer, share, peak_rates))
+                stepping = trained.has_gradients()
+                gains = [1.0] * sum(len(group["params"]) for group in block.optimizer.param_groups)
+            if index not in self._updates:
+                self._updates[index] = LocalUpdate()
+            update = self._updates[index]
+            update.count_step(trained, stepping)
+            update.prepare_correction(trained, stepping, gains, correction_factors(block.optimizer, share, peak_rates))
 
     @torch.no_grad()
     def apply(self, arrived: Collection[int] | None = None) -> None:

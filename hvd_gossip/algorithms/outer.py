@@ -207,8 +207,9 @@ def start_packed_average(mixer: Mixer, state: State) -> None:
         state.sizes[:] = [few_bits.first_sizes(torch.atleast_2d(vector)[0]) for vector in magnitudes]
     sources = []
     for change, sizes in zip(map(torch.atleast_2d, changes), state.sizes, strict=True):
-        sources.append(few_bits.Source(change, few_bits.new_packed(len(change), sizes, PACKED_BITS), sizes))
-    few_bits.pack(sources, PACKED_BITS)
+        source = few_bits.Source(change, few_bits.new_packed(len(change), sizes, PACKED_BITS), sizes)
+        few_bits.pack(source, PACKED_BITS)
+        sources.append(source)
 
     def add_outer(means: Buffers) -> None:
         for (a, theta), mean, sizes in zip(pairs, means, state.sizes, strict=True):

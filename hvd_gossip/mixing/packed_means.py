@@ -11,14 +11,15 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from itertools import pairwise, starmap
-from typing import Any, NamedTuple, TypeAlias
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.graphs.topologies.cliques import Nodes
-from hvd_gossip.mixing.kernels.segments import PIECE_BLOCKS, pieces
+from hvd_gossip.mixing.kernels.segments import ALL_BLOCKS, PIECE_BLOCKS
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -68,34 +69,38 @@ class Packed(ABC):
         self.description = description
         self.nodes = nodes
         self.is_equal_on_node = is_equal_on_node
-        self._unpacked: dict[int, Any] = {}
+        self._unpacked: dict[int, tuple[int, Callable[[range], None]]] = {}
 
-    def pack_from(self, sources: Sequence[Any], pack: Callable[[Sequence[Any]], None]) -> None:
-        """Let `pack` write the vectors from the sources of `few_bits`.
+    def pack_from(self, packers: Sequence[Callable[[range], None]]) -> None:
+        """Write each vector with a function that packs a range of its blocks.
 
-        A rank on a CPU packs each piece only when it is sent, so that it can pack while the piece before travels. The
-        sources must therefore not change until the mean has been started.
+        A rank on a CPU packs each piece only when it is sent, so that it can pack while the previous piece travels. The
+        values must therefore not change until the mean has been started.
         """
-        self._pack = pack
-        is_long = any(vector.dim() == 1 and len(vector) > PIECE_BLOCKS * self.block_bytes for vector in self.memory)
-        if not is_long or any(map(accelerator.is_on_device, self.memory)):
-            pack(sources)
+        is_long = any(vector.ndim == 1 and vector.shape[0] > PIECE_BLOCKS * self.block_bytes for vector in self.memory)
+        if is_long and not any(map(accelerator.is_on_device, self.memory)):
+            self._unpacked = {index: (0, pack) for index, pack in enumerate(packers)}
             return
-        for source in sources:
-            places = list(pieces(source.values.shape[1], self.block_bytes))
-            for part in [source] if len(places) == 1 else starmap(source.part, places):
-                self._unpacked[part.packed.data_ptr()] = part
+        for pack in packers:
+            pack(ALL_BLOCKS)
 
     def fill(self, piece: Tensor) -> None:
-        """Pack a piece of a vector. All earlier pieces of that vector must have been filled."""
-        if self._unpacked:
-            addresses = range(piece.data_ptr(), piece.data_ptr() + len(piece))
-            self._pack([self._unpacked.pop(address) for address in list(self._unpacked) if address in addresses])
+        """Pack a vector up to the end of one of its pieces."""
+        for index, (first_block, pack) in list(self._unpacked.items()):
+            vector = self.memory[index]
+            end = piece.data_ptr() + len(piece) - vector.data_ptr()
+            if first_block * self.block_bytes < end <= len(vector):
+                blocks = range(first_block, -(-end // self.block_bytes))
+                pack(blocks)
+                self._unpacked[index] = (blocks.stop, pack)
+                if end == len(vector):
+                    # The function keeps the values alive.
+                    del self._unpacked[index]
 
     @property
     def vectors(self) -> Sequence[Tensor]:
         """The packed vectors."""
-        for vector in self.memory:
+        for vector in self.memory if self._unpacked else ():
             self.fill(vector)
         return self.memory
 
@@ -163,9 +168,15 @@ def mean_of_packed_rows(packed: Packed) -> list[Tensor]:
     return means
 
 
+@lru_cache(maxsize=16)
+def count_peers(size: int, nodes: Nodes) -> int:
+    """Return the number of replicas with which the first one exchanges slices."""
+    return sum(len(stage.groups[0]) - 1 for stage in stages(size, nodes))
+
+
 def count_packed_mean(traffic: Traffic, packed: Packed, size: int) -> None:
     """Add what a replica sends for such a mean."""
-    peers = sum(len(stage.groups[0]) - 1 for stage in stages(size, packed.nodes))
+    peers = count_peers(size, tuple(packed.nodes))
     for buffer in packed.vectors:
         traffic.bytes += 2 * (size - 1) * buffer.shape[-1] // size
         traffic.messages += 2 * peers

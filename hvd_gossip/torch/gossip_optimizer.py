@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.compatibility import requires_closure
-from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.algorithms.feedback.trained import whole_of
 from hvd_gossip.balance.monitor import StepTimes
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology

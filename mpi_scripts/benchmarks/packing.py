@@ -10,11 +10,13 @@ import timeit
 from collections.abc import Callable
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.compression import few_bits, four_bits
-from hvd_gossip.mixing.kernels.segments import count_blocks
+from hvd_gossip.mixing.kernels.segments import Spans, count_blocks
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 from hvd_gossip.mixing.packed_means import Place
 
 MEMBERS = 4
@@ -31,9 +33,9 @@ def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
     mean = few_bits.PackedDifferences([], bits, [sizes], leftovers={})
     return {
         "copy": partial(torch.zeros(length).copy_, values),
-        "pack": partial(few_bits.pack, [source], bits),
+        "pack": partial(few_bits.pack, source, bits),
         "sum": partial(mean.sum, source.packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
-        "apply": partial(few_bits.apply_mean, [source], source.packed[0], bits, torch.tensor([True]), {}),
+        "apply": partial(few_bits.apply_mean, source, source.packed[0], bits, torch.tensor([True])),
     }
 
 
@@ -41,13 +43,15 @@ def square_operations(length: int) -> dict[str, Callable[[], object]]:
     """Return the work of one mean of squared gradients."""
     gradients, momentum, moment = torch.randn(3, 1, length).abs_()
     packed = torch.empty(1, count_blocks(length) * few_bits.SQUARE_BYTES, dtype=torch.uint8)
-    source = few_bits.Gradients(gradients, packed, few_bits.Floor(momentum, moment, 0.1))
+    floor = few_bits.Floor(momentum, moment, 0.1)
     mean = few_bits.PackedSquares(packed)
-    replacement = few_bits.Replacement(moment, 1e-3, packed[0], gradients, 1, moment.shape)
+    replacement = few_bits.Replacements(
+        TensorList([moment]), np.array([1e-3]), packed[0], TensorList([gradients]), 1, Spans([length])
+    )
     return {
-        "pack": partial(few_bits.pack_squares, [source]),
+        "pack": partial(few_bits.pack_matrix_squares, gradients, packed, floor),
         "sum": partial(mean.sum, packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
-        "replace": partial(few_bits.replace_squares, [replacement], 1 / MEMBERS),
+        "replace": partial(few_bits.replace_squares, replacement, 1 / MEMBERS),
     }
 
 

@@ -3,21 +3,24 @@
 import math
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from adaptive_reference import packed_squares
 from kernel_choice import use_kernels
 
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Floor, PackedDifferences, PackedSquares, Replacement, Source, reference
+from hvd_gossip.compression.few_bits import Floor, PackedDifferences, PackedSquares, Replacements, Source, reference
 from hvd_gossip.migrations.few_bits import differences_in_format_2, squares_in_format_2, unpack_differences
 from hvd_gossip.mixing.kernels import segments, updates
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList, elementwise
 from hvd_gossip.mixing.packed_means import Place, mean_of_packed_rows
 
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
 CPU = torch.device("cpu")
 BITS = range(1, 9)
+LENGTHS = [5, 1100, 64, 2100, 0]
 
 
 def noise(seed, *shape):
@@ -39,12 +42,17 @@ def awkward_values(seed, rows, length):
 
 def packed(values, sizes, bits, anchor=None):
     source = Source(values, few_bits.new_packed(len(values), sizes, bits), sizes, anchor)
-    few_bits.pack([source], bits)
+    few_bits.pack(source, bits)
     return source
 
 
 def rounded(values, sizes, bits):
     return few_bits.unpack(packed(values, sizes, bits).packed, sizes, bits)[:, : values.shape[1]]
+
+
+def corrections_of(parameter, before, momentum, squares, factor):
+    lists = [TensorList([tensor]) for tensor in (parameter, before, momentum, squares)]
+    return updates.Corrections(*lists, np.array([factor]))
 
 
 def take_means(form, dtype, length=1100):
@@ -65,7 +73,7 @@ def take_means(form, dtype, length=1100):
         source = packed(values, sizes, form, anchor)
         (mean,) = mean_of_packed_rows(PackedDifferences([source.packed], form, [sizes], leftovers=leftovers))
         results += [source.packed, mean, few_bits.unpack(source.packed, sizes, form)]
-        few_bits.apply_mean([source], mean, form, torch.tensor([True, step != 1, True]), {})
+        few_bits.apply_mean(source, mean, form, torch.tensor([True, step != 1, True]))
         results += [memory, anchor.clone(), sizes.clone(), *(leftover.clone() for leftover in leftovers.values())]
     return results
 
@@ -138,13 +146,14 @@ def test_a_mean_corrects_the_momentum_in_the_same_pass(name, has_squares, monkey
     x, anchor, momentum, roots = noise(0, 4, 100)
     x[7] = anchor[7] = -math.inf
     sizes = few_bits.new_sizes(100, CPU)
-    correction = updates.Correction(x, x.clone(), momentum, roots.square() if has_squares else None, 0.3)
-    separate = correction._replace(momentum=momentum.clone())
+    correction = corrections_of(x, x.clone(), momentum, roots.square() if has_squares else None, 0.3)
+    expected = momentum.clone()
+    separate = correction._replace(momenta=TensorList([expected]))
     mean = packed(noise(1, 1, 100), sizes, 4).packed[0]
-    few_bits.apply_mean([packed(x[None], sizes, 4, anchor)], mean, 4, torch.tensor([True]), {x.data_ptr(): correction})
-    assert not torch.equal(momentum, separate.momentum)
-    updates.correct_momenta([separate])
-    assert torch.equal(momentum, separate.momentum)
+    few_bits.apply_mean(packed(x[None], sizes, 4, anchor), mean, 4, torch.tensor([True]), correction)
+    assert not torch.equal(momentum, expected)
+    updates.correct_momenta(separate)
+    assert torch.equal(momentum, expected)
 
 
 def test_what_a_sum_rounds_away_is_sent_later():
@@ -196,20 +205,57 @@ def test_squares_beside_large_ones_are_right_on_average(neighbors, every):
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_squares_are_replaced_in_many_tensors_at_once(name, dtype, monkeypatch):
+@pytest.mark.parametrize(("rows", "has_mean"), [(1, False), (1, True), (3, False), (2, True)])
+def test_squares_are_replaced_in_many_tensors_at_once(name, dtype, rows, has_mean, monkeypatch):
     use_kernels(name, few_bits.KERNELS, monkeypatch)
-    replacements = []
+    values = [noise(seed, rows, length).to(dtype) for seed, length in enumerate(LENGTHS)]
+    means = [packed_squares(noise(seed + 9, 1, length))[0] for seed, length in enumerate(LENGTHS)]
+    moments = [noise(seed + 5, rows, length).abs().to(dtype) for seed, length in enumerate(LENGTHS)]
+    weights = [0.5, 0.25, 0.0, 0.5, 0.5]
     expected = []
-    for seed, (rows, length) in enumerate([(1, 5), (3, 1100), (1, 64), (2, 2100), (1, 0)]):
-        values = noise(seed, rows, length).to(dtype)
-        mean = packed_squares(noise(seed + 9, 1, length))[0] if seed % 2 else None
-        moment = noise(seed + 5, rows, length).abs().to(dtype)
-        replacements.append(Replacement(moment, 0.5, mean, values, rows, values.shape))
-        own = values.float().square()
-        squares = 0 if mean is None else reference.unpack_squares(mean)[:length]
-        expected.append(torch.maximum(moment + 0.5 * (squares - own), 0.5 * 0.25 * own).to(dtype))
+    for own, mean, moment, weight in zip(values, means, moments, weights, strict=True):
+        own = own.float().square()
+        squares = reference.unpack_squares(mean)[: own.shape[1]] if has_mean and len(mean) else 0
+        expected.append(torch.maximum(moment + weight * (squares - own), weight * 0.25 * own).to(dtype))
+    mean = torch.cat(means) if has_mean else None
+    spans = segments.Spans(LENGTHS)
+    replacements = Replacements(TensorList(moments), np.array(weights), mean, TensorList(values), rows, spans)
     few_bits.replace_squares(replacements, 0.25)
-    torch.testing.assert_close([replacement.moment for replacement in replacements], expected)
+    torch.testing.assert_close(moments, expected)
+
+
+@pytest.mark.parametrize("name", ["c", "triton", "operators"])
+@pytest.mark.parametrize("rows", [1, 2])
+def test_squares_of_many_tensors_are_packed_in_any_pieces(name, rows, monkeypatch):
+    use_kernels(name, few_bits.KERNELS, monkeypatch)
+    dtypes = [torch.float32, torch.float32, torch.float64, torch.bfloat16, torch.float32]
+    triples = [noise(length, 3, rows, length).to(dtype).abs() for length, dtype in zip(LENGTHS, dtypes, strict=True)]
+    factors = [2.0, 0.0, 1.5, 3.0, 2.0]
+    expected = [
+        packed_squares(values, Floor(momentum, moment, factor) if factor else None, limit=1.7)
+        for (values, momentum, moment), factor in zip(triples, factors, strict=True)
+    ]
+    found = torch.zeros_like(torch.cat(expected, dim=1))
+    values, momenta, moments = map(TensorList, zip(*triples, strict=True))
+    gradients = few_bits.Gradients(values, found, segments.Spans(LENGTHS), momenta, moments, np.array(factors))
+    for blocks in (range(7), range(7, 30), range(30, 99)):
+        few_bits.pack_squares(gradients, values.forms.is_present, 1.7, blocks)
+    assert torch.equal(found, torch.cat(expected, dim=1))
+
+
+@pytest.mark.parametrize("name", ["c", "triton", "operators"])
+def test_each_span_of_differences_begins_a_block(name, monkeypatch):
+    use_kernels(name, few_bits.KERNELS, monkeypatch)
+    spans = segments.Spans(LENGTHS[:-1])
+    values = noise(0, 2, sum(LENGTHS))
+    anchor = noise(1, sum(LENGTHS))
+    parts = zip(values.split(LENGTHS[:-1], dim=1), anchor.split(LENGTHS[:-1]), strict=True)
+    expected = [packed(part, few_bits.new_sizes(len(start), CPU), 3, start).packed for part, start in parts]
+    sizes = few_bits.new_sizes(64 * spans.blocks, CPU)
+    source = Source(values, few_bits.new_packed(2, sizes, 3), sizes, anchor, spans)
+    for blocks in (range(7), range(7, 30), range(30, 99)):
+        few_bits.pack(source, 3, blocks)
+    assert torch.equal(source.packed, torch.cat(expected, dim=1))
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
@@ -224,7 +270,7 @@ def test_updates_follow_their_equations_and_leave_infinite_values_alone(name, la
     elif layout == "stacked kernels":
         tensors = list(noise(0, 4, 2, 5, 3, 3, 4).movedim(-1, 3))
         tensors[0] = noise(2, 4, 5, 3, 3, 4).movedim(-1, 2)[::2]
-        assert name == "operators" or updates.elementwise(tensors, 1.0)
+        assert elementwise(*(TensorList([tensor]).forms for tensor in tensors)).rows.tolist() == [2]
     elif layout == "transposed":
         tensors[0] = tensors[0].transpose(1, 2).contiguous().transpose(1, 2)
     x, copy, momentum, roots = tensors
@@ -232,9 +278,9 @@ def test_updates_follow_their_equations_and_leave_infinite_values_alone(name, la
     expected_x = (0.9 * copy + 3 * (x - 0.9 * copy)).masked_fill(is_masked, -math.inf)
     expected_momentum = momentum + 0.5 * roots.abs() * ~is_masked
     x[is_masked] = copy[is_masked] = -math.inf
-    updates.scale_updates([updates.Update(x, copy, 3.0)], 0.9)
+    updates.scale_updates(TensorList([x]), TensorList([copy]), np.array([3.0]), 0.9)
     torch.testing.assert_close([x, copy], [expected_x, expected_x])
-    updates.correct_momenta([updates.Correction(x, copy + 1, momentum, roots.square(), 0.5)])
+    updates.correct_momenta(corrections_of(x, copy + 1, momentum, roots.square(), 0.5))
     torch.testing.assert_close(momentum, expected_momentum)
     torch.testing.assert_close(updates.lerp(x, x + 4, 0.75), x + 3)
 

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from kernel_choice import use_kernels
@@ -22,6 +23,7 @@ from hvd_gossip.compression import few_bits, four_bits
 from hvd_gossip.compression.four_bits import cpu
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mixing.kernels import segments, updates
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
@@ -182,7 +184,7 @@ def test_the_trial_on_a_gpu_runs_each_variant_and_would_pass(job, dtype, monkeyp
         take_means(0, length, dtype)
         sizes = few_bits.new_sizes(length, torch.device("cpu"))
         source = few_bits.Source(noise(0, 1, length).to(dtype), few_bits.new_packed(1, sizes, bits), sizes)
-        few_bits.pack([source], bits)
+        few_bits.pack(source, bits)
         few_bits.unpack(source.packed, sizes, bits, learns=True)
 
 
@@ -191,7 +193,8 @@ def test_a_triton_that_flushes_denormal_operands_gives_the_same_bits(monkeypatch
         tiny = noise(0, 64) * 2e-38
         packed = four_bits.pack(tiny, torch.zeros(64).bfloat16(), torch.zeros(64, dtype=torch.int16))
         momentum = torch.zeros(64)
-        updates.correct_momenta([updates.Correction(torch.zeros(64), torch.ones(64), momentum, tiny.abs(), 1.0)])
+        lists = [TensorList([tensor]) for tensor in (torch.zeros(64), torch.ones(64), momentum, tiny.abs())]
+        updates.correct_momenta(updates.Corrections(*lists, np.ones(1)))
         return *packed, momentum
 
     def flushing(operation):

@@ -11,7 +11,7 @@ from graph_specs import GRAPH_SPECS
 from hvd_gossip.algorithms import LocalOptimizer, algorithm, momentum_correction
 from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.local_update import Block
+from hvd_gossip.algorithms.feedback.trained import Block
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection, share_on
 from hvd_gossip.graphs import FunctionSchedule, ring, schedule, torus
 from hvd_gossip.graphs.analysis.spectral import smallest_eigenvalue

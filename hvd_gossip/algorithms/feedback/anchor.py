@@ -18,11 +18,12 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
-from itertools import chain, pairwise
+from itertools import pairwise, repeat
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -34,8 +35,10 @@ from hvd_gossip.graphs.families.group_cycle import ALL_RANKS, WITHIN_NODES
 from hvd_gossip.migrations.few_bits import upgrade_anchor
 from hvd_gossip.mixing.base import Buffers, Mixer, copies, set_partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows
-from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks, split_blocks
-from hvd_gossip.mixing.kernels.updates import Correction, elementwise, sum_blocks
+from hvd_gossip.mixing.kernels.segments import BLOCK, spans_of
+from hvd_gossip.mixing.kernels.tensor_lists import elementwise
+from hvd_gossip.mixing.kernels.updates import Corrections, sum_blocks
+from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.packed_means import Leftovers
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.utils import accelerator
@@ -72,7 +75,7 @@ class Jumps:
     def begin_step(self, x: Buffers) -> None:
         """Compare x with what the last step has left."""
         sums = [sum_blocks(as_matrix(buffer)) for buffer in x]
-        jumps = sums[0].new_zeros(len(sums[0]), dtype=torch.bool)
+        jumps = sums[0].new_zeros(sums[0].shape[0], dtype=torch.bool)
         if self._jumps is not None:
             jumps |= self._jumps.to(jumps.device)
         for now, before, limit in zip(sums, self._sums, self._limits, strict=False):
@@ -97,6 +100,43 @@ class Jumps:
         return {"sums": list(self._sums), "limits": list(self._limits), "jumps": self._jumps}
 
 
+class Places:
+    """The places of the parameters in flat buffers. They are found once for each layout.
+
+    Attributes:
+        key: The slots and the buffers' addresses, shapes and dtypes for which the places hold.
+        spans: For each buffer, the lengths of the parts that must begin a new block.
+        parameter_spans: Finer spans with the same blocks, each of which holds one parameter.
+        lengths: The length of each float32 parameter of a single replica, by its address.
+    """
+
+    def __init__(self, slots: Sequence[Slot], x: Buffers) -> None:
+        self.key = self.key_of(slots, x)
+        slots = [slot for slot in slots if slot.shape.numel()]
+        offsets = [sorted(slot.offset for slot in slots if slot.buffer == index) for index in range(len(x))]
+        self.spans = list(map(find_spans, offsets, x, repeat(False)))
+        self.parameter_spans = list(map(find_spans, offsets, x, repeat(True)))
+        slots = [slot for slot in slots if x[slot.buffer].dtype == torch.float32 and x[slot.buffer].dim() == 1]
+        self.lengths = {x[slot.buffer].data_ptr() + 4 * slot.offset: slot.shape.numel() for slot in slots}
+
+    @staticmethod
+    def key_of(slots: Sequence[Slot], x: Buffers) -> tuple[Any, ...]:
+        """Return everything that the places depend on."""
+        return list(slots), [(buffer.data_ptr(), buffer.shape, buffer.dtype) for buffer in x]
+
+
+def find_spans(offsets: Sequence[int], buffer: Tensor, splits_all: bool) -> list[int]:
+    """Return the lengths of the spans of a buffer whose parameters begin at these offsets."""
+    width = 2 if buffer.is_complex() else 1
+    bounds = [0]
+    for offset in offsets:
+        length = width * offset - bounds[-1]
+        if length % BLOCK or (splits_all and length):
+            bounds.append(width * offset)
+    bounds.append(width * buffer.shape[-1])
+    return [end - begin for begin, end in pairwise(bounds)]
+
+
 class AnchoredAverages(Averages):
     """Few-bit averages of all replicas.
 
@@ -115,6 +155,7 @@ class AnchoredAverages(Averages):
 
     def __init__(self, nodes: tuple[int, ...]) -> None:
         self._nodes = nodes
+        self._places = Places((), ())
         self.restarts = 0
         self.delayed: Delayed | None = None
         self.reset()
@@ -128,7 +169,7 @@ class AnchoredAverages(Averages):
         self.sizes: list[Tensor] = []
         self.leftovers: Leftovers = {}
         self._has_long_slices = True
-        self._corrections: dict[int, Correction] = {}
+        self._corrections: Corrections | None = None
         self._lengths: dict[int, int] = {}
         self._wants_exact = False
         self._jumps = Jumps()
@@ -150,39 +191,40 @@ class AnchoredAverages(Averages):
 
     def begin_step(self, x: Buffers) -> None:
         kinds = [(as_matrix(buffer).shape[1], anchor_dtype(buffer)) for buffer in x]
-        if self.vectors and kinds != [(len(vector), vector.dtype) for vector in self.vectors]:
+        if self.vectors and kinds != [(vector.shape[0], vector.dtype) for vector in self.vectors]:
             self.reset()
         if self.vectors:
             self._place(x)
         self._jumps.begin_step(x)
-        self._corrections = {}
-        self._lengths = {}
+        self._corrections = None
         # In the spans of the first format, parameters share blocks.
-        if x[0].dim() == 1 and self.spans == [self._find_spans(index, buffer) for index, buffer in enumerate(x)]:
-            starts = [buffer.data_ptr() for buffer in x]
-            slots = (slot for slot in self.slots if x[slot.buffer].dtype == torch.float32 and slot.shape.numel())
-            self._lengths = {starts[slot.buffer] + 4 * slot.offset: slot.shape.numel() for slot in slots}
+        places = self._places_in(x)
+        self._lengths = places.lengths if self.spans == places.spans else {}
 
-    def adopt(self, corrections: list[Correction]) -> list[Correction]:
-        self._corrections = {}
-        if not self.delayed and (self.is_exact or self._nodes):
-            return corrections
-        others = []
-        for correction in corrections:
-            parameter, _, momentum, squares, _ = correction
-            lies_in_x = self._lengths.get(parameter.data_ptr()) == parameter.numel()
-            segment = lies_in_x and elementwise([parameter, momentum, squares], 0.0)
-            if segment and segment.rows == 1 and few_bits.KERNELS.supports(parameter):
-                self._corrections[parameter.data_ptr()] = correction
-            else:
-                others.append(correction)
-        return others
+    def _places_in(self, x: Buffers) -> Places:
+        if self._places.key != Places.key_of(self.slots, x):
+            self._places = Places(self.slots, x)
+        return self._places
+
+    def adopt(self, corrections: Corrections) -> np.ndarray:
+        self._corrections = None
+        parameters, _, momenta, squares, factors = corrections
+        if not self._lengths or (not self.delayed and (self.is_exact or self._nodes)):
+            return factors
+        lengths = np.array(list(map(self._lengths.get, parameters.addresses.tolist(), repeat(-1))))
+        is_dense = elementwise(parameters.forms, momenta.forms, squares.forms).rows == 1
+        is_adopted = factors != 0
+        _, others = few_bits.KERNELS.split(parameters, is_adopted, is_dense & (lengths == parameters.forms.lengths))
+        is_adopted[others] = False
+        if True in is_adopted:
+            self._corrections = corrections._replace(factors=np.where(is_adopted, factors, 0.0))
+        return np.where(is_adopted, 0.0, factors)
 
     def _place(self, x: Buffers) -> None:
         """Create missing sizes, and move what a checkpoint has loaded on another device."""
         self.vectors = [vector.to(buffer.device) for vector, buffer in zip(self.vectors, x, strict=True)]
         sizes = self.sizes or [
-            few_bits.new_sizes(BLOCK * sum(map(count_blocks, spans)), buffer.device)
+            few_bits.new_sizes(BLOCK * spans_of(tuple(spans)).blocks, buffer.device)
             for spans, buffer in zip(self.spans, x, strict=True)
         ]
         self.sizes = [vector.to(buffer.device) for vector, buffer in zip(sizes, x, strict=True)]
@@ -195,6 +237,7 @@ class AnchoredAverages(Averages):
         if delayed := self.delayed:
             self.delayed = None
             self._apply(x, delayed)
+        self._corrections = None
 
     def prepare(self, plan: Plan, mixer: Mixer) -> bool:
         has_exact_part = plan.averages and (self.is_exact or bool(self._nodes))
@@ -209,10 +252,10 @@ class AnchoredAverages(Averages):
         if self.is_exact:
             self.restart(x)
             return
-        own = [few_bits.new_packed(len(as_matrix(x[0])), sizes, plan.bits).squeeze(0) for sizes in self.sizes]
+        own = [few_bits.new_packed(as_matrix(x[0]).shape[0], sizes, plan.bits).squeeze(0) for sizes in self.sizes]
         packed = PackedDifferences(own, plan.bits, self.sizes, self._nodes, self.leftovers)
         packed.allows_long_slices = self._has_long_slices
-        packed.pack_from(list(chain(*self._sources(x, own, self.spans))), partial(few_bits.pack, bits=plan.bits))
+        packed.pack_from([partial(few_bits.pack, source, plan.bits) for source in self._sources(x, own, self.spans)])
         has_jumped = self._jumps.has_jumped
         # Reading the flags would wait for a GPU.
         if accelerator.is_on_device(has_jumped) or has_jumped.any():
@@ -231,7 +274,7 @@ class AnchoredAverages(Averages):
             for buffer in x:
                 vector = as_matrix(buffer)[0].to(anchor_dtype(buffer), copy=True)
                 self.vectors.append(vector.nan_to_num_(0.0, math.inf, -math.inf))
-        spans = [self._find_spans(index, buffer) for index, buffer in enumerate(x)]
+        spans = self._places_in(x).spans
         if spans != self.spans:
             self.spans = spans
             self.sizes = []
@@ -241,31 +284,20 @@ class AnchoredAverages(Averages):
         self._has_long_slices = True
         self._jumps.forgive()
 
-    def _find_spans(self, index: int, buffer: Tensor, splits_all: bool = False) -> list[int]:
-        width = 2 if buffer.is_complex() else 1
-        bounds = [0]
-        for offset in sorted(width * slot.offset for slot in self.slots if slot.buffer == index and slot.shape.numel()):
-            if (offset - bounds[-1]) % BLOCK or (splits_all and offset > bounds[-1]):
-                bounds.append(offset)
-        bounds.append(width * buffer.shape[-1])
-        return [end - begin for begin, end in pairwise(bounds)]
-
-    def _sources(self, x: Buffers, own: Buffers, all_spans: list[list[int]]) -> Iterator[list[Source]]:
-        """Yield the spans of each buffer."""
-        for buffer, sent, sizes, vector, spans in zip(x, own, self.sizes, self.vectors, all_spans, strict=True):
-            values = as_matrix(buffer).split(spans, dim=1)
-            packed = split_blocks(as_matrix(sent.to(buffer.device)), spans)
-            yield list(map(Source, values, packed, split_blocks(sizes, spans), vector.split(spans)))
+    def _sources(self, x: Buffers, own: Buffers, all_spans: list[list[int]]) -> list[Source]:
+        """Return the source of each buffer."""
+        return [
+            Source(as_matrix(buffer), as_matrix(sent.to(buffer.device)), sizes, vector, spans_of(tuple(spans)))
+            for buffer, sent, sizes, vector, spans in zip(x, own, self.sizes, self.vectors, all_spans, strict=True)
+        ]
 
     def _apply(self, x: Buffers, average: Delayed) -> None:
         means = average.work.wait()
-        spans = self.spans
-        if self._corrections:
-            spans = [self._find_spans(index, buffer, splits_all=True) for index, buffer in enumerate(x)]
-        for sources, mean in zip(self._sources(x, average.own, spans), means, strict=True):
-            takes_part = ~self._jumps.has_jumped.to(sources[0].values.device)
-            few_bits.apply_mean(sources, mean.to(takes_part.device), average.bits, takes_part, self._corrections)
-        self._corrections = {}
+        spans = self._places_in(x).parameter_spans if self._corrections else self.spans
+        for source, mean in zip(self._sources(x, average.own, spans), means, strict=True):
+            takes_part = ~self._jumps.has_jumped.to(source.values.device)
+            few_bits.apply_mean(source, mean.to(takes_part.device), average.bits, takes_part, self._corrections)
+        self._corrections = None
 
     def report(self, step: int) -> Tensor:
         # The sums are read only when the measurement has arrived, so that the host need not wait for a GPU.
@@ -321,14 +353,14 @@ def checked_part(vector: Tensor, step: int) -> Tensor:
     """Return the part of an anchor that the ranks compare in a step. An eighth of a long one saves most of a pass."""
     # Measurements come at even intervals, so the step itself would select only some of the parts.
     index = zlib.crc32(str(step).encode()) % 8
-    return vector.chunk(8)[index] if len(vector) > 1 << 20 else vector
+    return vector.chunk(8)[index] if vector.shape[0] > 1 << 20 else vector
 
 
 def pack_again(differences: Tensor, sizes: Tensor) -> Tensor:
     """Pack the differences that a checkpoint of an earlier format holds."""
     matrix = torch.atleast_2d(differences).to(sizes.device)
     packed = few_bits.new_packed(len(matrix), sizes, few_bits.MAX_BITS)
-    few_bits.pack([Source(matrix, packed, sizes)], few_bits.MAX_BITS)
+    few_bits.pack(Source(matrix, packed, sizes), few_bits.MAX_BITS)
     return packed.squeeze(0)
 
 
@@ -338,4 +370,5 @@ def anchor_dtype(buffer: Tensor) -> torch.dtype:
 
 def as_matrix(buffer: Tensor) -> Tensor:
     """Return the real numbers of a buffer, with a row for each local replica."""
-    return torch.atleast_2d(real_rows(buffer))
+    rows = real_rows(buffer)
+    return rows if rows.ndim > 1 else rows[None]

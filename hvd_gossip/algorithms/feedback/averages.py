@@ -6,11 +6,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.controller import Plan
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, copies, mix_last, set_partition, start_delayed
-from hvd_gossip.mixing.kernels.updates import Correction
+from hvd_gossip.mixing.kernels.updates import Corrections
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.writes import EarlyAverage, repeat_average
 
@@ -53,9 +54,9 @@ class Averages(ABC):
     def start(self, x: Buffers, plan: Plan, mixer: Mixer) -> None:
         """Start this step's average. Unless it is delayed, x holds its result when the script next uses x."""
 
-    def adopt(self, corrections: list[Correction]) -> list[Correction]:
-        """Take the corrections that the next average can apply in its own pass over x, and return the others."""
-        return corrections
+    def adopt(self, corrections: Corrections) -> np.ndarray:
+        """Take the corrections that the next average can apply in its own pass over x. Return the remaining factors."""
+        return corrections.factors
 
     def end_step(self, x: Buffers) -> None:  # noqa: B027
         """Look at x as the step leaves it."""

@@ -51,17 +51,19 @@ def signs_on(device: torch.device) -> Tensor:
 
 def chunks_of(matrices: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], int]]:
     """Yield the columns of some matrices in lists of at most `CHUNK` columns, with the number of columns."""
-    pieces: list[Tensor] = []
+    pieces = [
+        piece for matrix in matrices for piece in (matrix.split(CHUNK, 1) if matrix.shape[1] > CHUNK else [matrix])
+    ]
+    first = 0
     length = 0
-    for matrix in matrices:
-        for piece in matrix.split(CHUNK, dim=1) if matrix.shape[1] > CHUNK else (matrix,):
-            if length + piece.shape[1] > CHUNK:
-                yield pieces, length
-                pieces = []
-                length = 0
-            pieces.append(piece)
-            length += piece.shape[1]
-    yield pieces, length
+    for index, piece in enumerate(pieces):
+        width = piece.shape[1]
+        if length + width > CHUNK:
+            yield pieces[first:index], length
+            first = index
+            length = 0
+        length += width
+    yield pieces[first:], length
 
 
 def sketch(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:

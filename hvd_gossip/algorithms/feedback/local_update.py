@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from functools import partial
+from itertools import compress, repeat
+from operator import methodcaller
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.mixing.kernels.updates import Correction, Update, correct_momenta, scale_updates
+from hvd_gossip.algorithms.feedback.trained import Trained, whole_of
+from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
+from hvd_gossip.mixing.kernels.updates import Corrections, correct_momenta, scale_updates
 from hvd_gossip.utils import accelerator
 
-__all__ = [
-    "Block",
-    "LocalUpdate",
-    "Trained",
-    "correction_factors",
-    "effective_gradients",
-    "positioned_parameters",
-    "trained_parameters",
-    "whole_of",
-]
+__all__ = ["LocalUpdate", "correction_factors", "whole_of"]
 
 MIN_OWN_GROUP_LENGTH = 1 << 16
 """On a CPU, a parameter group of its own costs a tensor of this size less than a copy for its gain."""
@@ -31,138 +28,93 @@ MIN_RATE_PART = 0.1
 inflate the momentum, and a warm restart would throw the replicas apart."""
 
 
-class Block(NamedTuple):
-    """A PyTorch optimizer, and the number of replicas that are stacked in its parameters. A rank has one of each."""
-
-    optimizer: torch.optim.Optimizer
-    rows: int = 1
-
-
-class Trained(NamedTuple):
-    """A parameter that an optimizer trains.
-
-    Attributes:
-        position: its place among all parameters of the optimizer, which stays when others are frozen or added.
-        parameter: the tensor.
-        group_index: the index of its parameter group.
-    """
-
-    position: int
-    parameter: Tensor
-    group_index: int
-
-
-def whole_of(parameter: Tensor) -> Tensor:
-    """Return the sharded parameter of which this is a rank's shard, or else the parameter itself."""
-    return getattr(parameter, "whole", parameter)
-
-
-def positioned_parameters(optimizer: torch.optim.Optimizer) -> list[Trained]:
-    """Return all parameters of an optimizer, in the order of their positions."""
-    pairs = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
-    return [Trained(position, parameter, index) for position, (parameter, index) in enumerate(pairs)]
-
-
-def trained_parameters(optimizer: torch.optim.Optimizer, ids: Collection[int] | None = None) -> list[Trained]:
-    """Return the parameters with these ids, or those that are not frozen; tied ones count once, empty ones not."""
-    found: dict[int, Trained] = {}
-    for member in positioned_parameters(optimizer):
-        parameter = member.parameter
-        is_trained = parameter.requires_grad if ids is None else id(parameter) in ids
-        if is_trained and whole_of(parameter).numel():
-            # An empty shard has no address.
-            key = parameter.data_ptr() if parameter.numel() else id(parameter)
-            found.setdefault(key, member)
-    return list(found.values())
-
-
-def effective_gradients(optimizer: torch.optim.Optimizer, trained: Sequence[Trained]) -> list[Tensor | None]:
-    """Return the gradients as the optimizer uses them: negated with `maximize`, and with coupled weight decay."""
-    gradients: list[Any] = [t.parameter.grad for t in trained]
-    for index, group in enumerate(optimizer.param_groups):
-        decay = optimizer_kinds.coupled_decay(optimizer, group)
-        if not (decay or group.get("maximize")):
-            continue
-        places = [i for i, t in enumerate(trained) if t.group_index == index and gradients[i] is not None]
-        if not places:
-            continue
-        values: list[Tensor] | tuple[Tensor, ...] = [gradients[i].to_dense() for i in places]
-        if group.get("maximize"):
-            values = torch._foreach_neg(values)
-        if decay:
-            values = torch._foreach_add(values, [trained[i].parameter for i in places], alpha=decay)
-        for place, value in zip(places, values, strict=True):
-            gradients[place] = value
-    return gradients
-
-
 class LocalUpdate:
     """Changes what one optimizer does to its parameters. The gain and the correction share one copy of them."""
 
     def __init__(self) -> None:
         self._copies: dict[int, Tensor] = {}
-        self._scaled: list[tuple[list[Update], float | Tensor]] = []
-        self._corrections: list[Correction] = []
+        self._copy_list = TensorList([])
+        self._copied_forms: tuple[Any, ...] = ()
+        self._scaled: dict[float | Tensor, np.ndarray] = {}
+        self._corrections: Corrections | None = None
         self._device_steps: dict[int, float] = {}
         self._options: list[tuple[MutableMapping[str, Any], dict[str, Any]]] = []
 
-    def steps_of(self, optimizer: torch.optim.Optimizer, trained: Trained) -> float:
-        """Return how many steps an optimizer has taken for a parameter, or 0 if it does not count them."""
-        step = optimizer.state.get(trained.parameter, {}).get("step", 0.0)
-        if not isinstance(step, Tensor) or not accelerator.is_on_device(step):
-            return float(step)
-        # Fused and capturable optimizers count on the GPU. Reading waits for it, so the count is read only once.
-        if trained.position not in self._device_steps:
-            self._device_steps[trained.position] = float(step)
-        return self._device_steps[trained.position]
+    def steps_of(self, trained: Trained, states: Sequence[Mapping[str, Any]]) -> list[float]:
+        """Return how many steps the optimizer has taken for each parameter, or 0 if it does not count them."""
+        positions = trained.positions.tolist()
+        steps: list[Any] = list(map(self._device_steps.get, positions, map(methodcaller("get", "step", 0.0), states)))
+        # Fused and capturable optimizers count on the GPU. Reading waits for it, so each count is read only once.
+        counters = list(compress(enumerate(steps), map(isinstance, steps, repeat(Tensor))))
+        examples = {counter.device: counter for _, counter in counters}
+        gpus = {device for device, counter in examples.items() if accelerator.is_on_device(counter)}
+        for index, counter in counters if gpus else ():
+            if counter.device in gpus:
+                steps[index] = self._device_steps[positions[index]] = float(counter)
+        return list(map(float, steps))
 
-    def count_step(self, stepping: Iterable[Trained]) -> None:
-        """Note that the optimizer has updated these parameters."""
+    def count_step(self, trained: Trained, stepping: Mask) -> None:
+        """Note that the optimizer has updated the selected parameters."""
         if self._device_steps:
-            for position in self._device_steps.keys() & {t.position for t in stepping}:
+            for position in self._device_steps.keys() & trained.positions[stepping].tolist():
                 self._device_steps[position] += 1
 
-    def _copy_for(self, trained: Trained) -> Tensor:
-        """Return the memory for a copy of a parameter."""
-        parameter = trained.parameter
-        copy = self._copies.get(trained.position)
+    def _copy(self, trained: Trained, where: Mask) -> None:
+        """Copy the selected parameters into `_copy_list`. Memory is allocated only for those that ever need a copy."""
+        forms = (trained.positions.tobytes(), trained.parameters.forms)
+        is_selected = where.tolist()
+        if forms != self._copied_forms or True in [is_selected[index] for index in self._copy_list.forms.missing]:
+            members = zip(trained.positions.tolist(), trained.parameters.tensors, is_selected, strict=True)
+            self._copy_list = TensorList([self._memory_for(*member) for member in members])
+            self._copied_forms = forms
+        if True in is_selected:
+            torch._foreach_copy_(self._copy_list.select(where), trained.parameters.select(where))
+
+    def _memory_for(self, position: int, parameter: Tensor, is_needed: bool) -> Tensor | None:
+        copy = self._copies.get(position)
         kind = (parameter.shape, parameter.dtype, parameter.device)
-        if copy is None or (copy.shape, copy.dtype, copy.device) != kind:
-            with torch.inference_mode(False):
-                copy = self._copies[trained.position] = torch.empty_like(parameter, requires_grad=False)
-        return copy
+        if copy is not None and (copy.shape, copy.dtype, copy.device) == kind:
+            return copy
+        if not is_needed:
+            return None
+        with torch.inference_mode(False):
+            self._copies[position] = torch.empty_like(parameter, requires_grad=False)
+        return self._copies[position]
 
-    def begin(self, block: Block, stepping: Sequence[Trained], gains: Sequence[float]) -> None:
+    def begin(self, trained: Trained, stepping: Mask, gains: Sequence[float]) -> None:
         """Before the optimizer's step, remember the parameters whose update will be scaled."""
-        optimizer = block.optimizer
-        self._scaled = []
-        may_regroup = block.rows == 1 and can_regroup(optimizer)
+        optimizer = trained.optimizer
+        factors = np.where(stepping, self._gains_of(trained, gains, steps_ahead=1), 1.0)
+        is_large = find_large(trained)
+        # A step takes one kernel call for each factor of weight decay.
+        self._scaled = {}
         for index, group in enumerate(list(optimizer.param_groups)):
-            members = [t for t in stepping if t.group_index == index]
-            factors = [self._gain_of(optimizer, t, gains, steps_ahead=1) for t in members]
-            decay = optimizer_kinds.decay_factor(optimizer, group)
-            if members and needs_longer_steps(optimizer, members[0].parameter):
-                common = sum(factors) / len(factors)
-                self._lengthen_steps(optimizer, group, common)
-                factors = [factor / common for factor in factors]
-            scaled = [(t, factor) for t, factor in zip(members, factors, strict=True) if factor != 1]
-            if may_regroup:
-                scaled = self._regroup(optimizer, group, scaled)
-            if not scaled:
+            members = stepping & (trained.groups == index)
+            if True not in members.tolist():
                 continue
-            updates = [Update(t.parameter, self._copy_for(t), factor) for t, factor in scaled]
-            torch._foreach_copy_([update.copy for update in updates], [update.parameter for update in updates])
-            self._scaled.append((updates, 1.0 if decay is None else decay))
+            decay = optimizer_kinds.decay_factor(optimizer, group)
+            if needs_longer_steps(optimizer, trained.parameters.tensors[members.argmax()]):
+                own = factors[members].tolist()
+                common = sum(own) / len(own)
+                self._lengthen_steps(optimizer, group, common)
+                factors[members] /= common
+            if is_large is not None and True in (large := members & is_large & (factors != 1)):
+                self._regroup(optimizer, group, trained.parameters.select(large), factors[large].tolist())
+                factors[large] = 1
+            key = 1.0 if decay is None else decay
+            self._scaled[key] = np.where(members, factors, self._scaled.get(key, 1.0))
+        self._copy(trained, factors != 1)
 
-    def _gain_of(
-        self, optimizer: torch.optim.Optimizer, trained: Trained, gains: Sequence[float], steps_ahead: int = 0
-    ) -> float:
-        """Return the gain of a parameter in the last step, or in the next one."""
-        if isinstance(optimizer, torch.optim.RAdam):
-            group = optimizer.param_groups[trained.group_index]
-            if not optimizer_kinds.rectification(group, max(1, self.steps_of(optimizer, trained) + steps_ahead)):
-                return 1.0
-        return gains[trained.position]
+    def _gains_of(self, trained: Trained, gains: Sequence[float], steps_ahead: int = 0) -> np.ndarray:
+        """Return the gain of each parameter in the last step, or in the next one."""
+        own = np.array(gains, float)[trained.positions]
+        if not isinstance(trained.optimizer, torch.optim.RAdam):
+            return own
+
+        def rectification(group: Mapping[str, Any], step: float) -> float:
+            return optimizer_kinds.rectification(group, max(1, step + steps_ahead))
+
+        return np.where(trained.by_step(rectification, self.steps_of(trained, trained.states())), own, 1.0)
 
     def _lengthen_steps(self, optimizer: torch.optim.Optimizer, group: Any, factor: float) -> None:
         """Raise the learning rate of a group until `restore_options`, without changing its weight decay."""
@@ -175,21 +127,19 @@ class LocalUpdate:
         options.update(changes)
 
     def _regroup(
-        self, optimizer: torch.optim.Optimizer, group: dict[str, Any], scaled: list[tuple[Trained, float]]
-    ) -> list[tuple[Trained, float]]:
-        """Give large tensors their gain as a learning rate until `restore_options`, and return the other tensors."""
+        self, optimizer: torch.optim.Optimizer, group: dict[str, Any], parameters: list[Tensor], gains: list[float]
+    ) -> None:
+        """Give each of these parameters its gain as the learning rate of its own group, until `restore_options`."""
         large = {
-            id(t.parameter): {**group, "params": [], **longer_steps(optimizer, group, factor)}
-            for t, factor in scaled
-            if t.parameter.numel() >= MIN_OWN_GROUP_LENGTH and not accelerator.is_on_device(t.parameter)
+            id(parameter): {**group, "params": [], **longer_steps(optimizer, group, gain)}
+            for parameter, gain in zip(parameters, gains, strict=True)
         }
-        if large:
-            rest: dict[str, Any] = {"params": []}
-            for parameter in group["params"]:
-                large.get(id(parameter), rest)["params"].append(parameter)
-            self._change_options(group, rest)
-            self._change_options(vars(optimizer), {"param_groups": [*optimizer.param_groups, *large.values()]})
-        return [(t, factor) for t, factor in scaled if id(t.parameter) not in large]
+        rest: dict[str, Any] = {"params": []}
+        members = group["params"]
+        for parameter, own in zip(members, map(large.get, map(id, members), repeat(rest)), strict=True):
+            own["params"] += [parameter]
+        self._change_options(group, rest)
+        self._change_options(vars(optimizer), {"param_groups": [*optimizer.param_groups, *large.values()]})
 
     def restore_options(self) -> None:
         """Give the optimizer its own groups and learning rates back."""
@@ -197,56 +147,92 @@ class LocalUpdate:
             options, originals = self._options.pop()
             options.update(originals)
 
-    def apply_gain(self) -> set[int]:
-        """After the optimizer's step, scale the updates, and return the ids of parameters whose copies are current."""
+    def apply_gain(self, trained: Trained) -> Mask:
+        """After the optimizer's step, scale the updates, and return which parameters have a current copy."""
         self.restore_options()
         scaled = self._scaled
-        self._scaled = []
-        for updates, decay in scaled:
-            scale_updates(updates, decay)
-        return {id(update.parameter) for updates, _ in scaled for update in updates}
+        self._scaled = {}
+        is_copied = np.zeros(trained.positions.shape, bool)
+        for decay, gains in scaled.items():
+            scale_updates(trained.parameters, self._copy_list, gains, decay)
+            is_copied |= gains != 1
+        return is_copied
 
     def prepare_correction(
         self,
-        optimizer: torch.optim.Optimizer,
-        stepping: Iterable[Trained],
+        trained: Trained,
+        stepping: Mask,
         gains: Sequence[float],
         factors: Sequence[float],
-        adopt: Callable[[list[Correction]], list[Correction]] = list,
-        copied: Collection[int] = (),
+        adopt: Callable[[Corrections], np.ndarray] | None = None,
+        is_copied: Mask | None = None,
     ) -> None:
         """Remember the parameters before their average.
 
         Args:
-            optimizer: has taken its step.
-            stepping: the parameters that it has updated; the momentum of others would grow without decaying.
-            gains: by position.
-            factors: for each parameter group, the share of the average that is fed back, over the learning rate.
+            trained: The parameters of an optimizer that has taken its step.
+            stepping: Which of them it has updated. The momentum of others would grow without decaying.
+            gains: The gains by position.
+            factors: For each parameter group, the share of the average that is fed back, over the learning rate.
             adopt: `Averages.adopt`. The corrections that it takes need no copy.
-            copied: what `apply_gain` has just returned.
+            is_copied: What `apply_gain` has just returned.
         """
-        members = {}
-        corrections = []
-        for trained in stepping:
-            group = optimizer.param_groups[trained.group_index]
-            if not factors[trained.group_index]:
-                continue
-            state = optimizer.state.get(trained.parameter, {})
-            step = self.steps_of(optimizer, trained)
-            if form := optimizer_kinds.step_per_momentum(optimizer, group, state, step):
-                momentum, squares, scale = form
-                factor = factors[trained.group_index] / (scale * self._gain_of(optimizer, trained, gains))
-                members[id(trained.parameter)] = trained
-                corrections.append(Correction(trained.parameter, trained.parameter, momentum, squares, factor))
-        self._corrections = [c._replace(before=self._copy_for(members[id(c.parameter)])) for c in adopt(corrections)]
-        if stale := [correction for correction in self._corrections if id(correction.parameter) not in copied]:
-            torch._foreach_copy_([c.before for c in stale], [c.parameter for c in stale])
+        self._corrections = None
+        shares = np.array(factors, float)[trained.groups]
+        where = stepping & (shares != 0)
+        if True not in where.tolist():
+            return
+        states = trained.states()
+        momenta, squares, has_state = momenta_of(trained, states)
+        step_per_momentum = partial(optimizer_kinds.step_per_momentum, trained.optimizer)
+        scales = trained.by_step(step_per_momentum, self.steps_of(trained, states)) * self._gains_of(trained, gains)
+        own = np.divide(shares, scales, out=np.zeros(len(trained)), where=where & has_state & (scales != 0))
+        if adopt:
+            own = adopt(Corrections(trained.parameters, trained.parameters, momenta, squares, own))
+        is_due = own != 0
+        if True in is_due.tolist():
+            self._copy(trained, is_due if is_copied is None else is_due & ~is_copied)
+            self._corrections = Corrections(trained.parameters, self._copy_list, momenta, squares, own)
 
     def correct_momentum(self, arrived: Collection[int] | None = None) -> None:
         """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
-        due = [c for c in self._corrections if arrived is None or id(c.parameter) in arrived]
-        self._corrections = [c for c in self._corrections if arrived is not None and id(c.parameter) not in arrived]
-        correct_momenta(due)
+        corrections = self._corrections
+        if corrections is None:
+            return
+        self._corrections = None
+        if arrived is not None:
+            is_due = np.array([key in arrived for key in map(id, corrections.parameters.tensors)])
+            left = np.where(is_due, 0.0, corrections.factors)
+            if True in (left != 0):
+                self._corrections = corrections._replace(factors=left)
+            corrections = corrections._replace(factors=np.where(is_due, corrections.factors, 0.0))
+        correct_momenta(corrections)
+
+
+def find_large(trained: Trained) -> Mask | None:
+    """Return which parameters can take their gain as the learning rate of their own group, or None if none can."""
+    forms = trained.parameters.forms
+    if forms.max_length < MIN_OWN_GROUP_LENGTH or trained.rows > 1 or not can_regroup(trained.optimizer):
+        return None
+    is_large = forms.lengths >= MIN_OWN_GROUP_LENGTH * (1 + forms.is_complex)
+    for index, is_of_kind in forms.by_kind:
+        if accelerator.is_on_device(trained.parameters.tensors[index]):
+            is_large &= ~is_of_kind
+    return is_large
+
+
+def momenta_of(trained: Trained, states: Sequence[Mapping[str, Any]]) -> tuple[TensorList, TensorList, Mask]:
+    """Return the momenta, the second moments by whose roots a step divides them, and which can be corrected."""
+    if not isinstance(trained.optimizer, optimizer_kinds.ADAM):
+        buffers = map(methodcaller("get", "momentum_buffer"), states)
+        momenta = TensorList([None if buffer is None or buffer.is_sparse else buffer for buffer in buffers])
+        return momenta, missing_tensors(len(states)), momenta.forms.is_present
+    momenta = trained.read_state(states, "exp_avg")
+    squares = list(map(methodcaller("get", "exp_avg_sq"), states))
+    for index in trained.with_option("amsgrad"):
+        squares[index] = states[index]["max_exp_avg_sq"] if squares[index] is not None else None
+    moments = trained.read("exp_avg_sq", squares)
+    return momenta, moments, momenta.forms.is_present & moments.forms.is_present & ~momenta.forms.is_complex
 
 
 def correction_factors(optimizer: torch.optim.Optimizer, share: float, peak_rates: list[float]) -> list[float]:

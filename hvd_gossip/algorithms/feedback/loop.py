@@ -6,6 +6,7 @@ In some steps the replicas are measured. A few steps later, all ranks derive the
 from __future__ import annotations
 
 import copy
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Protocol
@@ -20,20 +21,15 @@ from hvd_gossip.algorithms.feedback.averages import Averages, GroupAverages
 from hvd_gossip.algorithms.feedback.clipping import Clipping
 from hvd_gossip.algorithms.feedback.controller import LAG, Controller
 from hvd_gossip.algorithms.feedback.gain import Gains
-from hvd_gossip.algorithms.feedback.local_update import (
-    Block,
-    LocalUpdate,
-    Trained,
-    correction_factors,
-    effective_gradients,
-    trained_parameters,
-)
-from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Momenta, lengths_of
+from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, correction_factors
+from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Momenta
 from hvd_gossip.algorithms.feedback.second_moments import Floors, SecondMoments
+from hvd_gossip.algorithms.feedback.trained import Block, Trained, trained_parameters
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.base import Mixer
+from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -114,7 +110,7 @@ class Feedback:
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
         loss: the sum of the magnitudes of the local replicas' losses in this step, if the runner knows it.
-        updated: the parameters that each optimizer has updated in its last step.
+        updated: the positions of the parameters that each optimizer has updated in its last step.
     """
 
     _mixer: Mixer
@@ -132,13 +128,14 @@ class Feedback:
         self.trained_ids: Collection[int] | None = None
         self.is_coupled = False
         self.loss: Tensor | None = None
-        self.updated: dict[int, list[Trained]] = {}
+        self.updated: dict[int, np.ndarray] = {}
         self._uses_gain = False
         self._may_delay_squares = False
         self._share = 0.0
         self._shrinkage: Tensor | None = None
         self._updates: dict[int, LocalUpdate] = {}
-        self._stepping: list[Trained] = []
+        self._lists: dict[int, dict[str, TensorList]] = defaultdict(dict)
+        self._stepping: tuple[Trained, Mask] | None = None
 
     def follow(self, algorithm: Traits, controller: Controller | None) -> None:
         """Serve an algorithm from the next step on. The gains of an earlier one remain valid."""
@@ -223,8 +220,16 @@ class Feedback:
     def begin_step(self, blocks: Callable[[], Iterable[Block]], mixer: Mixer) -> None:
         """Take the squares that the last step has left to this one. `mixer` averages those of this step."""
         self._mixer = mixer
+        self._lists.clear()
         if self.second_moments.delayed:
-            self.second_moments.take_delayed(list(blocks()), mixer, self._nodes)
+            self.second_moments.take_delayed(list(blocks()), mixer, self._nodes, self._lists)
+
+    def _find_trained(self, index: int, block: Block) -> Trained:
+        """Return the parameters that an optimizer trains now, and make room for their gains."""
+        trained = trained_parameters(block, self.trained_ids, self._lists[index])
+        if trained:
+            self.gains.extend(int(trained.positions[-1]) + 1)
+        return trained
 
     def start_squares(self) -> None:
         """Start the mean of delayed squares. They come last, so that they do not hold up a blocking average."""
@@ -236,30 +241,32 @@ class Feedback:
 
     def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
         """Remember the parameters before their delayed average."""
-        for block, (optimizer, rows) in enumerate(blocks):
-            trained = trained_parameters(optimizer, self.trained_ids)
-            if not trained:
-                continue
-            if self.is_measured:
-                self.measurements.before_average(block, [t.parameter for t in trained], rows, self.state.step)
-            self.gains.extend(trained[-1].position + 1)
+        for index, block in enumerate(blocks):
+            self._prepare_delayed_average(index, self._find_trained(index, block), share)
+
+    def _prepare_delayed_average(self, block: int, trained: Trained, share: float) -> None:
+        if not trained:
+            return
+        if self.is_measured:
+            self.measurements.before_average(block, trained, self.state.step)
+        stepping = trained.has_gradients()
+        if True not in stepping:
             # A closure may compute the gradients only within the update.
-            stepping = [t for t in trained if t.parameter.grad is not None] or trained
-            factors = correction_factors(optimizer, share, self.state.peak_rates)
-            self._update_of(block).prepare_correction(
-                optimizer, stepping, self.gains.values, factors, self.averages.adopt
-            )
+            stepping = ~stepping
+        factors = correction_factors(trained.optimizer, share, self.state.peak_rates)
+        self._update_of(block).prepare_correction(trained, stepping, self.gains.values, factors, self.averages.adopt)
 
     def shares_second_moments(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether the replicas of this optimizer have the same second moments."""
         return self.is_coupled and self._uses_gain and optimizer_kinds.has_second_moments(optimizer)
 
-    def share_second_moments(self, blocks: Sequence[Block], skips: bool = False) -> None:
+    def share_second_moments(self, blocks: Sequence[Block]) -> None:
         """Before the first optimizer's `before_update`, let the updates of all replicas have the same denominators."""
-        trained = [trained_parameters(block.optimizer, self.trained_ids) for block in blocks]
-        if not trained[0]:
+        self._share_second_moments([self._find_trained(index, block) for index, block in enumerate(blocks)])
+
+    def _share_second_moments(self, blocks: Sequence[Trained], skips: bool = False) -> None:
+        if not blocks[0]:
             return
-        self.gains.extend(trained[0][-1].position + 1)
         # The first step has no second moments yet to which the mean could be added later.
         delays = self._may_delay_squares and self.state.step > 0
         averaged = float(min(self.size, GRAPH_FLOOR))
@@ -268,8 +275,8 @@ class Feedback:
             plan = self.controller.plan
             delays = plan.delays_squares
             averaged = plan.groups.size / plan.period
-        floors = Floors.build(blocks[0], trained[0], self.gains.values, self.state.step, averaged)
-        self.second_moments.share(blocks, trained, self._mixer, floors, self._nodes, delays, skips)
+        floors = Floors.build(blocks[0], self.gains.values, self.state.step, averaged)
+        self.second_moments.share(blocks, self._mixer, floors, self._nodes, delays, skips)
 
     def _update_of(self, block: int) -> LocalUpdate:
         if block not in self._updates:
@@ -287,61 +294,64 @@ class Feedback:
             rows: the number of replicas that are stacked in its parameters.
             skips: whether it takes no step, because its gradients have overflowed.
         """
-        trained = trained_parameters(optimizer, self.trained_ids)
-        self._stepping = [] if skips else [t for t in trained if t.parameter.grad is not None]
-        if trained:
-            self.gains.extend(trained[-1].position + 1)
+        self._before_update(block, self._find_trained(block, Block(optimizer, rows)), skips)
+
+    def _before_update(self, block: int, trained: Trained, skips: bool) -> None:
+        stepping = trained.has_gradients() & (not skips)
+        self._stepping = (trained, stepping)
         if trained and self.is_measured:
-            self._begin_sample(Block(optimizer, rows), block, trained, skips)
-        if self._needs_gain(optimizer):
-            self._update_of(block).begin(Block(optimizer, rows), self._stepping, self.gains.values)
-        elif self._stepping and self._clipping_gain > 1:
+            self._begin_sample(block, trained, skips)
+        if self._needs_gain(trained.optimizer):
+            self._update_of(block).begin(trained, stepping, self.gains.values)
+        elif self._clipping_gain > 1 and True in stepping:
             # Scaling the update instead would scale the weight decay too.
-            gradients: list[Any] = [t.parameter.grad for t in self._stepping]
+            gradients: list[Any] = [parameter.grad for parameter in trained.parameters.select(stepping)]
             torch._foreach_mul_(gradients, self.clipping.gain)
 
     def _needs_gain(self, optimizer: torch.optim.Optimizer) -> bool:
         return self._uses_gain and optimizer_kinds.normalizes(optimizer)
 
-    def _begin_sample(self, sampled: Block, block: int, trained: list[Trained], skips: bool) -> None:
-        optimizer, rows = sampled
-        parameters = [t.parameter for t in trained]
-        groups = [optimizer.param_groups[t.group_index] for t in trained]
+    def _begin_sample(self, block: int, trained: Trained, skips: bool) -> None:
+        optimizer = trained.optimizer
         measurement = Measurement(
             step=self.state.step,
             level=self.controller.rung if self.controller else 0,
-            lengths=lengths_of(parameters, rows),
-            positions=[t.position for t in trained],
-            epsilons=list(map(optimizer_kinds.epsilon, groups)) if self._needs_gain(optimizer) else [],
-            by_update=[optimizer_kinds.orthogonalizes(optimizer, p) for p in parameters],
+            lengths=trained.whole_lengths(),
+            positions=trained.positions.tolist(),
+            epsilons=trained.by_group(optimizer_kinds.epsilon).tolist() if self._needs_gain(optimizer) else [],
+            by_update=optimizer_kinds.orthogonalizes(optimizer, trained.parameters.tensors),
             run=self.controller.delays.run if self.controller else 0,
             reports_jumps=bool(self.bits),
             has_momenta=self._is_clipped,
         )
-        gradients = [None] * len(trained) if skips else effective_gradients(optimizer, trained)
-        momenta = self._momenta(optimizer, trained, block) if measurement.has_momenta else None
-        self.measurements.before_update(measurement, parameters, gradients, rows, momenta)
+        gradients = missing_tensors(len(trained)) if skips else TensorList(trained.effective_gradients())
+        momenta = self._momenta(block, trained) if measurement.has_momenta else None
+        self.measurements.before_update(measurement, trained, gradients, momenta)
 
-    def _momenta(self, optimizer: torch.optim.Optimizer, trained: list[Trained], block: int) -> Momenta:
+    def _momenta(self, block: int, trained: Trained) -> Momenta:
         """Return Adam's momenta before this step."""
-        update = self._update_of(block)
-        tensors = [optimizer.state.get(t.parameter, {}).get("exp_avg") for t in trained]
-        betas = [float(group["betas"][0]) for group in optimizer.param_groups]
-        return Momenta(tensors, [1 - betas[t.group_index] ** max(1, update.steps_of(optimizer, t)) for t in trained])
+        states = trained.states()
+        steps = self._update_of(block).steps_of(trained, states)
+        biases = trained.by_step(lambda group, step: 1 - float(group["betas"][0]) ** max(1, step), steps)
+        return Momenta(trained.read_state(states, "exp_avg"), biases.tolist())
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
+        assert self._stepping
+        trained, stepping = self._stepping
+        self._stepping = None
+        self._lists.pop(block, None)
+        # A custom optimizer may have assigned to `data`.
+        trained.parameters = trained.parameters.current()
         update = self._update_of(block)
-        update.count_step(self._stepping)
-        copied = update.apply_gain()
+        update.count_step(trained, stepping)
+        is_copied = update.apply_gain(trained)
         self.second_moments.after_update(block)
         self.measurements.after_update(block)
         if self.controller:
             factors = correction_factors(optimizer, self._share, self.state.peak_rates)
-            corrected = self._stepping if self._share else []
-            update.prepare_correction(optimizer, corrected, self.gains.values, factors, self.averages.adopt, copied)
-        self.updated[block] = self._stepping
-        self._stepping = []
+            update.prepare_correction(trained, stepping, self.gains.values, factors, self.averages.adopt, is_copied)
+        self.updated[block] = trained.positions[stepping]
 
     @torch.no_grad()
     def correct_momentum(self, arrived: Collection[int] | None = None) -> None:

@@ -15,13 +15,14 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import statistics
-from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Measurement", "Measurements", "Momenta", "lengths_of"]
+__all__ = ["Measurement", "Measurements", "Momenta"]
 
 
 class Measurement(NamedTuple):
@@ -53,7 +54,7 @@ class Measurement(NamedTuple):
 class Momenta(NamedTuple):
     """The momentum of each parameter, or None before its first step, and the divisors that remove their bias."""
 
-    tensors: list[Tensor | None]
+    tensors: TensorList
     biases: list[float]
 
 
@@ -70,8 +71,8 @@ class Sampling(NamedTuple):
     """
 
     measurement: Measurement
-    take: Callable[[Sequence[Tensor | None]], Tensor]
-    parameters: list[Tensor]
+    take: Callable[[TensorList], Tensor]
+    parameters: TensorList
     gradients: Tensor
     before: Tensor
     momenta: list[Tensor]
@@ -103,19 +104,18 @@ class Measurements:
         self.pending.clear()
         self._started = 0
 
-    def _choose_sample(
-        self, parameters: list[Tensor], rows: int, step: int
-    ) -> Callable[[Sequence[Tensor | None]], Tensor]:
+    def _choose_sample(self, trained: Trained, lengths: tuple[int, ...], step: int) -> Callable[[TensorList], Tensor]:
         # Asynchronous replicas agree on the number of the measurement, but not on that of the step.
         seed = self._started if self.is_asynchronous else step
-        coordinates = statistics.sampler(lengths_of(parameters, rows)).coordinates(seed)
+        coordinates = statistics.sampler(lengths).coordinates(seed)
+        parameters = trained.parameters.tensors
         is_double = parameters[0].dtype.to_real() == torch.float64
         like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
-        return lambda tensors: self._take(tensors, parameters, coordinates, rows, like)
+        return lambda tensors: self._take(tensors, parameters, coordinates, trained.rows, like)
 
     def _take(
         self,
-        tensors: Sequence[Tensor | None],
+        tensors: TensorList,
         parameters: Sequence[Tensor],
         coordinates: Sequence[slice],
         rows: int,
@@ -128,20 +128,16 @@ class Measurements:
         """Return the samples of whole replicas; a rank that holds a shard has taken only a part of them."""
         return samples
 
-    def before_average(self, block: int, parameters: list[Tensor], rows: int, step: int) -> None:
+    def before_average(self, block: int, trained: Trained, step: int) -> None:
         """Sample the parameters at which the gradient was computed, before a delayed average moves them."""
-        self._before_average[block] = self._choose_sample(parameters, rows, step)(parameters)
+        self._before_average[block] = self._choose_sample(trained, trained.whole_lengths(), step)(trained.parameters)
 
     def before_update(
-        self,
-        measurement: Measurement,
-        parameters: list[Tensor],
-        gradients: Sequence[Tensor | None],
-        rows: int,
-        momenta: Momenta | None = None,
+        self, measurement: Measurement, trained: Trained, gradients: TensorList, momenta: Momenta | None = None
     ) -> None:
         """Begin the sample of an optimizer."""
-        take = self._choose_sample(parameters, rows, measurement.step)
+        take = self._choose_sample(trained, measurement.lengths, measurement.step)
+        parameters = trained.parameters
         further = []
         if momenta:
             sample = take(momenta.tensors)
@@ -155,7 +151,7 @@ class Measurements:
             return
         self._measurement, take, parameters, gradients, before, momenta = self._sampling
         self._sampling = None
-        updated = take(parameters)
+        updated = take(parameters.current())
         if (x := self._before_average.pop(block, None)) is not None:
             # The excess loss belongs to the point of the gradient, and the average is no part of the update.
             updated += subtract(x, before)
@@ -236,8 +232,3 @@ class Measurements:
         for saved in state["pending"]:
             measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})
             self.pending.append((measurement, self._means.start(saved["values"].cpu().numpy().copy)))
-
-
-def lengths_of(parameters: Sequence[Tensor], rows: int) -> tuple[int, ...]:
-    """Return the number of real values that each parameter has in one whole replica."""
-    return tuple(statistics.real_length(whole_of(parameter)) // rows for parameter in parameters)

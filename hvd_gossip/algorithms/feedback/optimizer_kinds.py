@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -27,8 +27,8 @@ __all__ = [
     "orthogonalizes",
     "rectification",
     "second_moment_decay",
-    "second_moments",
-    "squared_value",
+    "second_moment_names",
+    "second_moment_weight",
     "step_per_momentum",
 ]
 
@@ -83,11 +83,12 @@ def has_momentum(optimizer: optim.Optimizer) -> bool:
     return isinstance(optimizer, WITH_MOMENTUM) and any(group["momentum"] > 0 for group in optimizer.param_groups)
 
 
-def orthogonalizes(optimizer: optim.Optimizer, parameter: Tensor) -> bool:
-    """Return whether the update of a parameter has a fixed length, as with Muon; other optimizers can say so."""
+def orthogonalizes(optimizer: optim.Optimizer, parameters: Sequence[Tensor]) -> list[bool]:
+    """Return whether the update of each parameter has a fixed length, as with Muon. Other optimizers can say so."""
     if hasattr(optimizer, "orthogonalizes"):
-        return bool(optimizer.orthogonalizes(parameter))
-    return parameter.dim() == 2 and isinstance(optimizer, MUON)
+        return list(map(bool, map(optimizer.orthogonalizes, parameters)))
+    is_muon = isinstance(optimizer, MUON)
+    return [is_muon and parameter.ndim == 2 for parameter in parameters]
 
 
 def epsilon(group: Mapping[str, Any]) -> float:
@@ -120,7 +121,7 @@ def has_second_moments(optimizer: optim.Optimizer) -> bool:
     if not (isinstance(optimizer, WITH_SECOND_MOMENTS) and normalizes(optimizer)) or has_custom_step(optimizer):
         return False
     # In float16, squares underflow, and subtracting one could leave a negative second moment.
-    return all(p.dtype is not torch.float16 for group in optimizer.param_groups for p in group["params"])
+    return torch.float16 not in [p.dtype for group in optimizer.param_groups for p in group["params"]]
 
 
 def may_delay_second_moments(optimizer: optim.Optimizer) -> bool:
@@ -130,47 +131,36 @@ def may_delay_second_moments(optimizer: optim.Optimizer) -> bool:
     return all(group["betas"][0] >= MIN_DELAYED_BETA and not group.get("amsgrad") for group in optimizer.param_groups)
 
 
-def squared_value(optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, gradient: Tensor) -> Tensor:
-    """Return the value whose square enters the denominator: the gradient, unless the optimizer centers it."""
-    if not group.get("centered"):
-        return gradient
-    mean = optimizer.state.get(parameter, {}).get("grad_avg", 0.0)
-    return (gradient - mean) * group["alpha"] ** 0.5
-
-
-def second_moment_decay(optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor) -> float:
-    """Return the factor by which the next step multiplies a second moment, or 0 if there is none yet."""
-    state = optimizer.state.get(parameter)
-    if not state:
-        return 0.0
+def second_moment_decay(optimizer: optim.Optimizer, group: Mapping[str, Any], step: float) -> float:
+    """Return the factor by which the next step multiplies a second moment. Only Adafactor's depends on `step`."""
     if isinstance(optimizer, ADAM):
         return float(group["betas"][1])
     if isinstance(optimizer, optim.Adafactor):
-        return 1 - (float(state["step"]) + 1) ** group["beta2_decay"]
+        return 1 - (step + 1) ** group["beta2_decay"]
     return group["alpha"] if isinstance(optimizer, optim.RMSprop) else 1.0
 
 
-def second_moments(
-    optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, is_before_step: bool
-) -> list[tuple[Tensor, float, int | None]]:
-    """Return (v, w, dim) such that `v += w s` acts like adding s to the squares of the next or the last step.
-
-    If `dim` is not None, v holds the means over that dimension.
-    """
-    state = optimizer.state.get(parameter)
-    if not state:
-        return []
+def second_moment_weight(
+    optimizer: optim.Optimizer, group: Mapping[str, Any], step: float, is_before_step: bool
+) -> float:
+    """Return w such that `v += w s` acts like adding s to the squares of the next or the last step, or else 0."""
     if isinstance(optimizer, optim.Adagrad):
-        return [(state["sum"], 1.0, None)]
-    decay = second_moment_decay(optimizer, group, parameter)
-    weight = (1 - decay) / decay if is_before_step else 1 - decay
-    if not isinstance(optimizer, optim.Adafactor):
-        return [(state["exp_avg_sq" if isinstance(optimizer, ADAM) else "square_avg"], weight, None)]
-    if not is_before_step:
-        weight = float(state["step"]) ** group["beta2_decay"]
-    if "variance" in state:
-        return [(state["variance"], weight, None)]
-    return [(state["row_var"], weight, -1), (state["col_var"], weight, -2)]
+        return 1.0
+    decay = second_moment_decay(optimizer, group, step)
+    if is_before_step:
+        return (1 - decay) / decay if decay > 0 else 0.0
+    if isinstance(optimizer, optim.Adafactor):
+        return step ** group["beta2_decay"] if step else 0.0
+    return 1 - decay
+
+
+def second_moment_names(optimizer: optim.Optimizer) -> dict[str, int | None]:
+    """Return the state's keys of the second moments, each with the dimension over which it holds means, or None."""
+    if isinstance(optimizer, optim.Adafactor):
+        return {"variance": None, "row_var": -1, "col_var": -2}
+    if isinstance(optimizer, optim.Adagrad):
+        return {"sum": None}
+    return {"exp_avg_sq" if isinstance(optimizer, ADAM) else "square_avg": None}
 
 
 def rectification(group: Mapping[str, Any], step: float) -> float:
@@ -181,40 +171,30 @@ def rectification(group: Mapping[str, Any], step: float) -> float:
     return ((rho - 4) * (rho - 2) * limit / ((limit - 4) * (limit - 2) * rho)) ** 0.5 if rho > 5 else 0.0
 
 
-def step_per_momentum(
-    optimizer: optim.Optimizer, group: Mapping[str, Any], state: Mapping[str, Any], step: float
-) -> tuple[Tensor, Tensor | None, float] | None:
-    """Return (m, v, c) such that a gradient which changed m by d has moved its parameter by `-lr c d / sqrt(v)`.
+def step_per_momentum(optimizer: optim.Optimizer, group: Mapping[str, Any], step: float) -> float:
+    """Return c such that a gradient which changed the momentum by d has moved its parameter by `-lr c d / sqrt(v)`.
 
     Args:
-        optimizer: has taken `step` steps of the parameter.
-        group: the parameter's group.
-        state: the parameter's state.
-        step: is needed only for variants of Adam.
+        optimizer: One of `WITH_MOMENTUM`. The second moment v occurs only for variants of Adam.
+        group: The parameter's group.
+        step: The number of steps that the optimizer has taken for the parameter.
 
     Returns:
-        None if the optimizer has no momentum of this form. v is None where it does not occur.
+        Zero if the momentum cannot be corrected yet.
     """
-    if isinstance(optimizer, (optim.SGD, optim.RMSprop)):
-        momentum = state.get("momentum_buffer")
-        scale = 1 + group["momentum"] if group.get("nesterov") else 1.0
-        return None if momentum is None or momentum.is_sparse else (momentum, None, scale)
-    if not isinstance(optimizer, ADAM) or not {"exp_avg", "exp_avg_sq", "step"} <= state.keys():
-        return None
-    momentum = state["exp_avg"]
-    if momentum.is_complex() or not step:
-        return None
+    if not isinstance(optimizer, ADAM):
+        return 1 + group["momentum"] if group.get("nesterov") else 1.0
+    if not step:
+        return 0.0
     beta1, beta2 = map(float, group["betas"])
     scale = 1 / (1 - beta1**step)
     if isinstance(optimizer, optim.NAdam):
         scale = nadam_scale(beta1, group["momentum_decay"], step)
     elif isinstance(optimizer, optim.RAdam):
-        if not rectification(group, step):
-            # Later steps would divide another replica's momentum by this one's rounded second moment.
-            return None
+        # This is zero in the first steps. Later steps would otherwise divide another replica's momentum by this
+        # replica's rounded second moment.
         scale *= rectification(group, step)
-    squares = state["max_exp_avg_sq" if group.get("amsgrad") else "exp_avg_sq"]
-    return momentum, squares, scale * (1 - beta2**step) ** 0.5
+    return scale * (1 - beta2**step) ** 0.5
 
 
 @lru_cache(maxsize=16)

@@ -15,21 +15,33 @@ that of the momentum times the gain. Otherwise the gain would lengthen the steps
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
+from operator import methodcaller
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
-from hvd_gossip.algorithms.feedback.statistics import real_length
+from hvd_gossip.algorithms.feedback.trained import Block, Trained
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import SQUARE_BYTES, Floor, Gradients, PackedSquares, Replacement
+from hvd_gossip.compression.few_bits import SQUARE_BYTES, Floor, Gradients, PackedSquares, Replacements
 from hvd_gossip.migrations.few_bits import upgrade_squares
 from hvd_gossip.mixing.base import Mixer
-from hvd_gossip.mixing.kernels.segments import count_blocks, split_blocks
+from hvd_gossip.mixing.kernels.segments import count_blocks
+from hvd_gossip.mixing.kernels.tensor_lists import (
+    CACHE_SIZE,
+    Forms,
+    Mask,
+    TensorList,
+    are_matrices,
+    indices_of,
+    missing_tensors,
+    real,
+    same_kind,
+)
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["Floors", "SecondMoments", "real"]
@@ -41,9 +53,6 @@ MIN_KEPT_IN_16_BITS = 2.0**-6
 """Of the own square, so that rounding errors make no second moment negative."""
 MAX_FLOOR = 16
 """With a larger factor, the noise in a replica's own momentum would reach the size of its gradient."""
-
-Values = Sequence[Sequence[Tensor | None]]
-"""For each optimizer and each of its parameters, the real values that it will square, with a row for each replica."""
 
 
 class Delayed(NamedTuple):
@@ -61,17 +70,12 @@ class Delayed(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The squares of one parameter in one optimizer; the last two fields are those of `Replacement`."""
+    """The squares of the selected parameters of one optimizer. `mean` and `values` are those of `Replacements`."""
 
-    block: Block
-    member: Trained
+    trained: Trained
+    where: Mask
     mean: Tensor | None
-    values: Tensor | None
-
-    @property
-    def group(self) -> Mapping[str, Any]:
-        """The parameter's group."""
-        return self.block.optimizer.param_groups[self.member.group_index]
+    values: TensorList | None
 
 
 class Floors:
@@ -85,44 +89,43 @@ class Floors:
         limit: undoes the bias of a second moment. A larger squared momentum is due to an average, not to gradients.
     """
 
-    def __init__(self, block: Block, gains: Sequence[float], steps: int, averaged: float) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, gains: Sequence[float], steps: int, averaged: float) -> None:
         self._gains = gains
         # The momentum is free of noise only as far as it has been averaged.
         self._max_factor = min(averaged, MAX_FLOOR)
-        betas = [group["betas"] for group in block.optimizer.param_groups]
+        betas = [group["betas"] for group in optimizer.param_groups]
         steps = max(1, steps)
         # Without Adam's bias correction, the floor would miss the first steps, whose gradients have the least noise.
         self._bias = (1 - min(float(first) for first, _ in betas) ** steps) ** 2
         self.limit = self._bias / (1 - max(float(second) for _, second in betas) ** steps)
 
     @classmethod
-    def build(
-        cls, block: Block, trained: Sequence[Trained], gains: Sequence[float], steps: int, averaged: float
-    ) -> Floors | None:
+    def build(cls, trained: Trained, gains: Sequence[float], steps: int, averaged: float) -> Floors | None:
         """Return the floors after some steps, or None if the optimizer has none.
 
         Args:
-            block: the optimizer.
-            trained: its parameters.
+            trained: the parameters of an optimizer.
             gains: by position.
             steps: the number of steps so far.
             averaged: the number of replicas whose momenta an average mixes, per step.
         """
         # In bfloat16, the momentum also collects what is rounded away from the weights, in proportion to the root of
         # the second moment. A floor would let both grow without limit.
-        is_narrow = any(member.parameter.dtype is torch.bfloat16 for member in trained)
-        has_momentum = optimizer_kinds.may_delay_second_moments(block.optimizer)
-        return cls(block, gains, steps, averaged) if has_momentum and not is_narrow else None
+        is_narrow = trained.parameters.forms.has_bfloat16
+        has_momentum = optimizer_kinds.may_delay_second_moments(trained.optimizer)
+        return cls(trained.optimizer, gains, steps, averaged) if has_momentum and not is_narrow else None
 
-    def of(self, block: Block, member: Trained, gradients: Tensor) -> Floor | None:
-        """Return the floor for a parameter's matrix of gradients, or None if it needs none."""
-        gain = self._gains[member.position]
-        state = block.optimizer.state.get(member.parameter)
-        if gain == 1 or not state:
+    def of(self, trained: Trained) -> tuple[TensorList, TensorList, np.ndarray] | None:
+        """Return the momenta, the second moments and the factors of `Gradients`, or None if no tensor has a floor."""
+        gains = np.array(self._gains, float)[trained.positions]
+        has_gain = gains != 1
+        if True not in has_gain.tolist():
             return None
-        momentum = as_matrix_like(state["exp_avg"], gradients)
-        moment = as_matrix_like(state["exp_avg_sq"], gradients)
-        return Floor(momentum, moment, min(gain**2, self._max_factor) / self._bias)
+        states = trained.states()
+        momenta = trained.read_state(states, "exp_avg")
+        moments = trained.read_state(states, "exp_avg_sq")
+        factors = np.minimum(gains**2, self._max_factor) / self._bias
+        return momenta, moments, np.where(has_gain & momenta.forms.is_present, factors, 0.0)
 
 
 class SecondMoments:
@@ -141,12 +144,11 @@ class SecondMoments:
         self.delayed: Delayed | None = None
         self.has_floors = False
         self._replaced: list[Share] = []
-        self._later: dict[int, list[Share]] = {}
+        self._later: dict[int, Share] = {}
 
     def share(
         self,
-        blocks: Sequence[Block],
-        trained: Sequence[Sequence[Trained]],
+        blocks: Sequence[Trained],
         mixer: Mixer,
         floors: Floors | None,
         nodes: tuple[int, ...],
@@ -156,110 +158,77 @@ class SecondMoments:
         """Before the optimizers' steps, average the squared gradients and put the mean in place of the own squares.
 
         Args:
-            blocks: the optimizers.
-            trained: the parameters of each optimizer, which are the same on all replicas.
+            blocks: the parameters of each optimizer, which are the same on all replicas.
             mixer: takes the mean.
             floors: the least squares to send, or None.
             nodes: the node of each replica, or nothing if each replica counts as a node.
             delays: whether to leave the mean to `start_delayed` and `take_delayed`, if the optimizer allows it.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
-        values = [values_to_square(block, members, skips) for block, members in zip(blocks, trained, strict=True)]
+        values = [values_to_square(trained, skips) for trained in blocks]
         mean: Tensor | None = None
         self.has_floors = floors is not None
-        own = self._pack(blocks, trained, values, floors, nodes)
+        own = pack(blocks, values, floors, nodes)
         if delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer):
-            self.delayed = Delayed([t.position for t in trained[0]], own.vectors[0])
+            self.delayed = Delayed(blocks[0].positions.tolist(), own.vectors[0])
         else:
             (mean,) = mixer.start_packed(own).wait()
 
         self._replaced = []
-        self._later = {index: [] for index in range(len(blocks))}
-        for index, share in self._shares(blocks, trained, mean, values):
-            if share.values is None:
-                continue
-            # An optimizer creates its state only in its first step.
-            decay = optimizer_kinds.second_moment_decay(share.block.optimizer, share.group, share.member.parameter)
-            if mean is not None and decay > 0:
-                self._replaced.append(share)
-            else:
-                self._later[index].append(share)
-        self._replace(self._replaced, is_before_update=True)
+        self._later = {}
+        for index, (trained, tensors) in enumerate(zip(blocks, values, strict=True)):
+            later = tensors.forms.is_present
+            if mean is not None:
+                # An optimizer creates its state only in its first step.
+                states = trained.states()
+                decays = by_step(trained, states, partial(optimizer_kinds.second_moment_decay, trained.optimizer))
+                now = later & np.array(list(map(bool, states))) & (decays > 0)
+                self._replaced.append(Share(trained, now, mean, tensors))
+                later = later & ~now
+            if True in later:
+                self._later[index] = Share(trained, later, mean, tensors)
+        for share in self._replaced:
+            self._replace(share, is_before_update=True)
 
-    def _pack(
-        self,
-        blocks: Sequence[Block],
-        trained: Sequence[Sequence[Trained]],
-        values: Values,
-        floors: Floors | None,
-        nodes: tuple[int, ...],
-    ) -> PackedSquares:
-        """Return the packed squares, with one row for each replica if there are several."""
-        rows = [block.rows for block in blocks]
-        lengths = local_lengths(blocks[0], trained[0])
-        shape = sum(rows), SQUARE_BYTES * sum(map(count_blocks, lengths))
-        packed = torch.empty(shape, dtype=torch.uint8, device=trained[0][0].parameter.device)
-        if any(tensor is None for tensors in values for tensor in tensors):
-            packed.zero_()
-        sources = []
-        limit = floors.limit if floors else 1.0
-        for block, members, matrix, tensors in zip(blocks, trained, packed.split(rows), values, strict=True):
-            for member, part, tensor in zip(members, split_blocks(matrix, lengths), tensors, strict=True):
-                if tensor is None:
-                    continue
-                gradients = tensor.to(packed.device)
-                floor = floors.of(block, member, gradients) if floors else None
-                sources.append(Gradients(gradients, part, floor))
-                if floor and block.rows == 1 and not member.parameter.is_contiguous():
-                    # Its moments have been copied, and all such copies together would be two more of the model.
-                    few_bits.pack_squares([sources.pop()], limit)
-        squares = PackedSquares(packed.squeeze(0), nodes)
-        squares.pack_from(sources, partial(few_bits.pack_squares, limit=limit))
-        return squares
-
-    def _shares(
-        self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], mean: Tensor | None, values: Values
-    ) -> Iterator[tuple[int, Share]]:
-        """Yield the share of each parameter, with the index of its optimizer."""
-        means = [None] * len(trained[0]) if mean is None else split_blocks(mean, local_lengths(blocks[0], trained[0]))
-        for index, block in enumerate(blocks):
-            for fields in zip(trained[index], means, values[index], strict=True):
-                yield index, Share(block, *fields)
-
-    def _replace(self, shares: Sequence[Share], is_before_update: bool = False) -> None:
-        if not shares:
-            return
-        replacements = []
-        floor = (KEPT_PART if shares[0].mean is None else 1) / self.size
-        for share in shares:
-            optimizer, rows = share.block
-            parameter = share.member.parameter
-            if parameter.dtype is torch.bfloat16:
-                floor = max(floor, MIN_KEPT_IN_16_BITS)
-            shape = real(parameter).shape
-            for moment, weight, dim in optimizer_kinds.second_moments(
-                optimizer, share.group, parameter, is_before_update
-            ):
-                replacements.append(Replacement(real(moment), weight, *share[2:], rows, shape, dim))
-        # Before the update, the optimizer has yet to add the own square.
-        few_bits.replace_squares(replacements, floor - 1 if is_before_update else floor)
+    def _replace(self, share: Share, is_before_update: bool = False) -> None:
+        trained, where, mean, values = share
+        optimizer = trained.optimizer
+        floor = (KEPT_PART if mean is None else 1) / self.size
+        if trained.parameters.forms.has_bfloat16 and True in where & trained.parameters.forms.is_bfloat16:
+            floor = max(floor, MIN_KEPT_IN_16_BITS)
+        if is_before_update:
+            # The optimizer has yet to add the own square.
+            floor -= 1
+        states = trained.states()
+        weight = partial(optimizer_kinds.second_moment_weight, optimizer, is_before_step=is_before_update)
+        weights = np.where(where, by_step(trained, states, weight), 0.0)
+        shapes = trained.parameters.forms.shapes
+        for name, dim in optimizer_kinds.second_moment_names(optimizer).items():
+            moments = trained.read_state(states, name)
+            replacements = Replacements(moments, weights, mean, values, trained.rows, trained.spans, dim, shapes)
+            few_bits.replace_squares(replacements, floor)
 
     def after_update(self, block: int) -> None:
         """Replace the squares that could not be replaced before the step of an optimizer."""
         self._replaced = []
-        shares = self._later.pop(block, [])
-        self._replace(shares)
-        for share in shares:
-            if share.group.get("amsgrad") and (state := share.block.optimizer.state.get(share.member.parameter)):
+        if block not in self._later:
+            return
+        trained, where, mean, values = self._later.pop(block)
+        assert values
+        self._replace(Share(trained, where, mean, values.current().as_matrices(trained.rows)))
+        if maximized := trained.with_option("amsgrad"):
+            states = trained.states()
+            for state in filter(None, [states[index] for index in maximized if where[index]]):
                 # This was the first step, whose maximum is the own square.
                 state["max_exp_avg_sq"].copy_(state["exp_avg_sq"])
 
     def after_error(self) -> None:
         """Leave valid second moments after an optimizer has raised an error before it added its own squares."""
-        for share in self._replaced:
-            parameter = share.member.parameter
-            for moment, _, _ in optimizer_kinds.second_moments(share.block.optimizer, share.group, parameter, True):
-                real(moment).abs_()
+        for trained, where, _, _ in self._replaced:
+            for name in optimizer_kinds.second_moment_names(trained.optimizer):
+                moments = trained.read_state(trained.states(), name)
+                for moment in moments.select(where & moments.forms.is_present):
+                    real(moment).abs_()
         self._replaced = []
         self._later = {}
 
@@ -269,22 +238,26 @@ class SecondMoments:
             work = mixer.start_packed(PackedSquares(delayed.own, nodes), in_background=True)
             self.delayed = delayed._replace(work=work)
 
-    def take_delayed(self, blocks: Sequence[Block], mixer: Mixer, nodes: tuple[int, ...]) -> None:
-        """Add the mean square that the last step has left to this one."""
+    def take_delayed(
+        self,
+        optimizers: Sequence[Block],
+        mixer: Mixer,
+        nodes: tuple[int, ...],
+        lists: dict[int, dict[str, TensorList]] | None = None,
+    ) -> None:
+        """Add the mean square that the last step has left to this one. `lists` has those of `Trained`, by optimizer."""
         assert self.delayed
         positions, own, work = self.delayed
         self.delayed = None
-        trained = []
-        for optimizer, _ in blocks:
-            members = positioned_parameters(optimizer)
-            trained.append([members[position] for position in positions])
-        if own.shape[-1] != SQUARE_BYTES * sum(map(count_blocks, local_lengths(blocks[0], trained[0]))):
+        lists = {} if lists is None else lists
+        blocks = [Trained(block, positions, lists.setdefault(index, {})) for index, block in enumerate(optimizers)]
+        if own.shape[-1] != SQUARE_BYTES * blocks[0].spans.blocks:
             # A checkpoint may have been saved for another shard.
             return
-        own = own.to(trained[0][0].parameter.device)
+        own = own.to(blocks[0].parameters.tensors[0].device)
         (mean,) = (work or mixer.start_packed(PackedSquares(own, nodes))).wait()
-        without_values = [[None] * len(positions)] * len(blocks)
-        self._replace([share for _, share in self._shares(blocks, trained, mean, without_values)])
+        for trained in blocks:
+            self._replace(Share(trained, trained.parameters.forms.is_present, mean, None))
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return this process's part of a delayed mean, which a resumed job takes again."""
@@ -307,18 +280,78 @@ def pack_again(squares: Tensor) -> Tensor:
     """Pack the squares that a checkpoint of an earlier format holds."""
     roots = torch.atleast_2d(squares.sqrt())
     packed = roots.new_empty(len(roots), SQUARE_BYTES * count_blocks(roots.shape[1]), dtype=torch.uint8)
-    few_bits.pack_squares([Gradients(roots, packed)])
+    few_bits.pack_matrix_squares(roots, packed)
     return packed.squeeze(0)
 
 
-def local_lengths(block: Block, trained: Sequence[Trained]) -> list[int]:
-    """Return the number of real values that each parameter has in one replica, or in this rank's shard of it."""
-    return [real_length(member.parameter) // block.rows for member in trained]
+def pack(
+    blocks: Sequence[Trained], values: Sequence[TensorList], floors: Floors | None, nodes: tuple[int, ...]
+) -> PackedSquares:
+    """Return the packed squares, with one row for each replica if there are several."""
+    rows = [trained.rows for trained in blocks]
+    spans = blocks[0].spans
+    device = blocks[0].parameters.tensors[0].device
+    packed = torch.empty(sum(rows), SQUARE_BYTES * spans.blocks, dtype=torch.uint8, device=device)
+    if any(tensors.forms.missing for tensors in values):
+        packed.zero_()
+    limit = floors.limit if floors else 1.0
+    sources = []
+    for trained, tensors, matrix in zip(blocks, values, packed.split_with_sizes(rows), strict=True):
+        missing = missing_tensors(len(trained))
+        momenta, moments, factors = (floors and floors.of(trained)) or (missing, missing, np.zeros(len(trained)))
+        gradients = Gradients(tensors, matrix, spans, momenta, moments, factors)
+        is_copied = needs_copies(gradients)
+        # All copies together could be as large as two models, so each is dropped before the next one is made.
+        for index in indices_of(is_copied):
+            pack_copy(gradients, index, limit)
+        sources.append((gradients, tensors.forms.is_present & ~is_copied))
+
+    def pack_blocks(part: range) -> None:
+        for gradients, where in sources:
+            few_bits.pack_squares(gradients, where, limit, part)
+
+    squares = PackedSquares(packed.squeeze(0), nodes)
+    squares.pack_from([pack_blocks])
+    return squares
 
 
-def real(tensor: Tensor) -> Tensor:
-    """Return a complex tensor as pairs of real numbers, which is how optimizers treat it."""
-    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+def needs_copies(gradients: Gradients) -> Mask:
+    """Return which tensors are not on the device of the packed squares, or differ from their floors in layout."""
+    values, packed, _, momenta, moments, factors = gradients
+    is_elsewhere, has_other_floor = find_mismatches(
+        values.forms, momenta.forms, moments.forms, packed.shape[0], packed.device
+    )
+    return is_elsewhere | (has_other_floor & (factors != 0))
+
+
+@lru_cache(maxsize=CACHE_SIZE)
+def find_mismatches(
+    values: Forms, momenta: Forms, moments: Forms, rows: int, device: torch.device
+) -> tuple[Mask, Mask]:
+    """Return which values lie on another device, and which have moments that the kernel cannot read beside them."""
+    is_elsewhere = np.array([own != device for _, own in values.kinds], bool)
+    fits = [are_matrices(forms, rows) & same_kind(values, forms) for forms in (momenta, moments)]
+    return is_elsewhere & values.is_present, ~(fits[0] & fits[1]) & values.is_present
+
+
+def pack_copy(gradients: Gradients, index: int, limit: float) -> None:
+    """Pack the squares of one tensor that `needs_copies` has selected."""
+    values, packed, spans, momenta, moments, factors = gradients
+    matrix = values.tensors[index].view(len(packed), int(spans.lengths[index])).to(packed.device)
+    floor = None
+    if factors[index]:
+        momentum = as_matrix_like(momenta.tensors[index], matrix)
+        floor = Floor(momentum, as_matrix_like(moments.tensors[index], matrix), float(factors[index]))
+    few_bits.pack_matrix_squares(matrix, packed[:, int(spans.first_blocks[index]) * SQUARE_BYTES :], floor, limit)
+
+
+def by_step(
+    trained: Trained, states: Sequence[Mapping[str, Any]], option: Callable[[Mapping[str, Any], float], float]
+) -> np.ndarray:
+    """Return the decay or the weight of each second moment. Only Adafactor needs its counts of steps for that."""
+    if isinstance(trained.optimizer, torch.optim.Adafactor):
+        return trained.by_step(option, list(map(float, map(methodcaller("get", "step", 0.0), states))))
+    return trained.by_group(lambda group: float(option(group, 0.0)))
 
 
 def as_matrix_like(tensor: Tensor, matrix: Tensor) -> Tensor:
@@ -328,17 +361,15 @@ def as_matrix_like(tensor: Tensor, matrix: Tensor) -> Tensor:
     return tensor.contiguous().view_as(matrix)
 
 
-def values_to_square(block: Block, trained: Sequence[Trained], skips: bool) -> list[Tensor | None]:
-    """Return the values that an optimizer will square, or None where it has no gradient."""
-    optimizer, rows = block
-    values: list[Tensor | None] = []
-    for member, gradient in zip(trained, effective_gradients(optimizer, trained), strict=True):
-        if gradient is None or skips:
-            values.append(None)
-            continue
-        group = optimizer.param_groups[member.group_index]
-        dense = gradient.to_dense() if gradient.is_sparse else gradient
-        matrix = real(optimizer_kinds.squared_value(optimizer, group, member.parameter, dense))
-        matrix = matrix.reshape(rows, matrix.numel() // rows)
-        values.append(matrix if matrix.stride(1) == 1 else matrix.contiguous())
-    return values
+def values_to_square(trained: Trained, skips: bool) -> TensorList:
+    """Return the values that an optimizer will square: its gradients, unless it centers them."""
+    if skips:
+        return missing_tensors(len(trained))
+    values = trained.effective_gradients()
+    if centered := trained.with_option("centered"):
+        states = trained.states()
+        for index in centered:
+            if (gradient := values[index]) is not None:
+                alpha = trained.optimizer.param_groups[trained.groups[index]]["alpha"]
+                values[index] = (gradient - states[index].get("grad_avg", 0.0)) * alpha**0.5
+    return TensorList(values).as_matrices(trained.rows)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache
+from operator import add, methodcaller
 from typing import NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.graphs.seeds import hash64
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 
 __all__ = ["Estimates", "Sampler", "real_length", "sampler", "take"]
 
@@ -117,8 +119,11 @@ class Sampler:
         if not np.isfinite(mean).all():
             return None
         length = 3 * len(self._weights)
-        ends = [self.length, self.length + has_momenta * len(self._weights)]
-        mean, momenta, losses = np.split(mean.astype(np.float64), ends)
+        end = self.length + has_momenta * len(self._weights)
+        values = mean.astype(np.float64)
+        mean = values[: self.length]
+        momenta = values[self.length : end]
+        losses = values[end:]
         g, u, x = mean[:length].reshape(3, -1)
         g_squares, u_squares = mean[length:-3].reshape(2, -1)
         product, has_data, clipped = mean[-3:].tolist()
@@ -141,7 +146,7 @@ class Sampler:
         )
 
     def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:
-        return np.stack([local, np.add.reduceat(np.square(mean), self._firsts)], axis=1) / self._counts[:, None]
+        return (np.array([local, np.add.reduceat(np.square(mean), self._firsts)]) / self._counts).T.copy()
 
 
 def coprime_stride(length: int, count: int) -> int:
@@ -159,7 +164,7 @@ def real_length(tensor: Tensor) -> int:
     return tensor.numel() * (2 if tensor.is_complex() else 1)
 
 
-def take(tensors: Sequence[Tensor | None], coordinates: Sequence[slice], rows: int, like: Tensor) -> Tensor:
+def take(tensors: TensorList, coordinates: Sequence[slice], rows: int, like: Tensor) -> Tensor:
     """Return the sampled values of some tensors, `[rows, samples]`, on the device and in the dtype of `like`.
 
     Args:
@@ -168,13 +173,20 @@ def take(tensors: Sequence[Tensor | None], coordinates: Sequence[slice], rows: i
         rows: the number of replicas.
         like: gives the device and the dtype.
     """
-    parts = []
-    for tensor, where in zip(tensors, coordinates, strict=True):
-        if tensor is None:
-            parts.append(like.new_zeros(rows, len(range(where.start, where.stop, where.step))))
-            continue
-        values = tensor.to_dense() if tensor.is_sparse else tensor
-        if values.is_complex():
-            values = torch.view_as_real(values.resolve_conj())
-        parts.append(values.reshape(rows, -1)[:, where].to(like))
-    return torch.cat(parts, dim=1)
+    matrices = tensors.as_matrices(rows)
+    forms = matrices.forms
+    sources = list(matrices.tensors)
+    sizes = [(rows, (where.stop - where.start - 1) // where.step + 1) for where in coordinates]
+    row_strides = (forms.row_bytes // forms.itemsizes).tolist()
+    strides = [(row_stride, where.step) for row_stride, where in zip(row_strides, coordinates, strict=True)]
+    starts = [where.start for where in coordinates]
+    zero = like.new_zeros(1) if forms.missing else None
+    for index in forms.missing:
+        sources[index] = zero
+        strides[index] = (0, 0)
+        starts[index] = 0
+    offsets = map(add, map(Tensor.storage_offset, sources), starts)
+    parts = list(map(Tensor.as_strided, sources, sizes, strides, offsets))
+    if forms.missing or len(forms.by_kind) > 1:
+        parts = list(map(methodcaller("to", like), parts))
+    return torch.cat(parts, dim=1).to(like)

@@ -12,7 +12,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import cached_property
+from functools import cached_property, lru_cache
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import pairwise
@@ -20,21 +20,37 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from hvd_gossip.mixing.kernels.tensor_lists import CACHE_SIZE, Column, Forms, Mask, TensorList, indices_of
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
 from hvd_gossip.utils.private_files import is_private
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BLOCK", "PIECE_BLOCKS", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces", "split_blocks"]
+__all__ = [
+    "ALL_BLOCKS",
+    "BLOCK",
+    "PIECE_BLOCKS",
+    "TILE_BLOCKS",
+    "Kernels",
+    "Segment",
+    "Spans",
+    "count_blocks",
+    "fill_table",
+    "pieces",
+    "spans_of",
+    "spans_of_rows",
+]
 
 BLOCK = 64
 TILE_BLOCKS = 16
 """One program of a GPU handles so many blocks."""
 PIECE_BLOCKS = 1 << 15
 """PyTorch's operators handle so many blocks at a time, for which they need about 100 MB."""
+ALL_BLOCKS = range(1 << 50)
 MAX_TENSORS = 8
 ENTRY = struct.Struct(f"qqqd{2 * MAX_TENSORS}q")
 """`Segment` in `blocks.h`."""
@@ -61,6 +77,48 @@ class Segment(NamedTuple):
     length: int
     rows: int = 1
     factor: float = 0.0
+
+
+class Spans:
+    """Consecutive ranges of values, each of which begins a new block. `spans_of` returns a cached instance.
+
+    Attributes:
+        lengths: The number of values in each span.
+        starts: The index of each span's first value.
+        first_blocks: The index of each span's first block.
+        blocks: The total number of blocks.
+    """
+
+    def __init__(self, lengths: Sequence[int]) -> None:
+        self.lengths = np.array(lengths, np.int64)
+        self.starts = self.lengths.cumsum() - self.lengths
+        counts = -(-self.lengths // BLOCK)
+        self.first_blocks = counts.cumsum() - counts
+        self.blocks = int(counts.sum())
+        self._whole = (np.zeros_like(counts), self.first_blocks, self.lengths)
+
+    def within(self, blocks: range) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the part of each span in a range of blocks: its offset in the span, its first block and its length.
+
+        Example:
+            >>> [column.tolist() for column in Spans([100, 200, 5]).within(range(1, 4))]
+            [[64, 0, 0], [1, 2, 6], [36, 128, 0]]
+        """
+        if blocks is ALL_BLOCKS:
+            return self._whole
+        first_blocks = np.maximum(self.first_blocks, blocks.start)
+        offsets = (first_blocks - self.first_blocks) * BLOCK
+        lengths = np.minimum(self.lengths - offsets, (blocks.stop - first_blocks) * BLOCK)
+        return offsets, first_blocks, np.maximum(lengths, 0)
+
+
+spans_of = lru_cache(maxsize=CACHE_SIZE)(Spans)
+
+
+@lru_cache(maxsize=CACHE_SIZE)
+def spans_of_rows(forms: Forms, rows: int) -> Spans:
+    """Return the spans of one row of each tensor."""
+    return Spans((forms.lengths // rows).tolist())
 
 
 class Kernels:
@@ -135,13 +193,61 @@ class Kernels:
                 by_kind.setdefault((values.device, values.dtype), []).append(segment)
         for (device, dtype), group in by_kind.items():
             table, tiles = build_table(group)
-            if module := self.triton(device, dtype):
-                entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), device)
-                kernel = getattr(module, f"{name}_kernel")
-                module.launch(kernel, tiles, entries, len(group), *scalars, kind=GPU_DTYPES.index(dtype))
+            self._launch(name, table, tiles, device, dtype, scalars)
+
+    def split(self, values: TensorList, where: Mask, fits: Mask) -> tuple[list[tuple[Tensor, np.ndarray]], list[int]]:
+        """Divide the selected tensors between the kernels and PyTorch's operators.
+
+        Args:
+            values: The tensors whose dtypes and devices decide.
+            where: Which of them are selected.
+            fits: Which of them have a layout that the kernel can handle.
+
+        Returns:
+            An example and the indices for each dtype and device that has kernels, and all other selected indices.
+        """
+        groups, others = group_by_kind(values.forms, where.tobytes(), fits.tobytes())
+        kinds = []
+        for indices in groups:
+            like = values.tensors[indices[0]]
+            if self.supports(like):
+                kinds += [(like, indices)]
             else:
-                arguments = [ctypes.c_float(scalar) if isinstance(scalar, float) else scalar for scalar in scalars]
-                getattr(self.library, name)(table, len(group), *arguments)
+                others = others + indices.tolist()
+        return kinds, others
+
+    def run_table(self, name: str, like: Tensor, table: np.ndarray, *scalars: float) -> None:
+        """Run a kernel on rows of `fill_table`, whose values have the dtype and the device of `like`."""
+        tiles = 0
+        if self.triton(like.device, like.dtype):
+            # Each program of a GPU searches the table for its tile.
+            table = table[table[:, 0] > 0]
+            counts = -(-table[:, 0] // (TILE_BLOCKS * BLOCK))
+            table[:, 2] = counts.cumsum() - counts
+            tiles = sum(counts.tolist())
+        if table.size:
+            self._launch(name, table.tobytes(), tiles, like.device, like.dtype, scalars)
+
+    def _launch(
+        self, name: str, table: bytes, tiles: int, device: torch.device, dtype: torch.dtype, scalars: Sequence[float]
+    ) -> None:
+        count = len(table) // ENTRY.size
+        if module := self.triton(device, dtype):
+            entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), device)
+            kernel = getattr(module, f"{name}_kernel")
+            module.launch(kernel, tiles, entries, count, *scalars, kind=GPU_DTYPES.index(dtype))
+        else:
+            arguments = [ctypes.c_float(scalar) if isinstance(scalar, float) else scalar for scalar in scalars]
+            getattr(self.library, name)(table, count, *arguments)
+
+
+@lru_cache(maxsize=CACHE_SIZE)
+def group_by_kind(forms: Forms, where: bytes, fits: bytes) -> tuple[list[np.ndarray], list[int]]:
+    """Return the selected indices that fit, by dtype and device, and those that do not. The masks are bytes."""
+    is_selected = np.frombuffer(where, bool)
+    does_fit = np.frombuffer(fits, bool)
+    groups = [np.flatnonzero(is_selected & does_fit & is_of_kind) for _, is_of_kind in forms.by_kind]
+    return [indices for indices in groups if indices.size], indices_of(is_selected & ~does_fit)
 
 
 @contextmanager
@@ -179,6 +285,20 @@ def build_table(segments: Sequence[Segment]) -> tuple[bytes, int]:
     return b"".join(entries), tiles
 
 
+def fill_table(
+    columns: Sequence[Column], lengths: np.ndarray, rows: np.ndarray | int, factors: np.ndarray | float = 0.0
+) -> np.ndarray:
+    """Return a table for `Kernels.run_table`, given the fields of `Segment` for all segments at once."""
+    table = np.zeros((len(lengths), ENTRY.size // 8), np.int64)
+    table[:, 0] = lengths
+    table[:, 1] = rows
+    table.view(np.float64)[:, 3] = factors
+    for index, (addresses, row_bytes) in enumerate(columns):
+        table[:, 4 + 2 * index] = addresses
+        table[:, 5 + 2 * index] = row_bytes
+    return table
+
+
 def build_numbered_table(tensors: Sequence[Tensor], word_bytes: int) -> tuple[bytes, int]:
     """Do the same, with fewer calls, for segments that hold the words of one tensor and its index as the factor."""
     entries = []
@@ -193,13 +313,6 @@ def build_numbered_table(tensors: Sequence[Tensor], word_bytes: int) -> tuple[by
 def count_blocks(length: int) -> int:
     """Return the number of blocks for so many values. The last one may be incomplete, and is filled with zeros."""
     return -(-length // BLOCK)
-
-
-def split_blocks(blocks: Tensor, lengths: Sequence[int]) -> Sequence[Tensor]:
-    """Split the last dimension of sizes or packed bytes into parts of so many values, each of which begins a block."""
-    counts = [count_blocks(length) for length in lengths]
-    per_block = blocks.shape[-1] // max(1, sum(counts))
-    return blocks.split([count * per_block for count in counts], dim=-1)
 
 
 def pieces(length: int, block_bytes: int) -> Iterator[tuple[slice, slice]]:

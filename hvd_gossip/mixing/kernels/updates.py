@@ -5,39 +5,36 @@ A value that has not changed contributes a difference of exactly zero, even if i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hvd_gossip.mixing.kernels.segments import BLOCK, Kernels, Segment, count_blocks, pieces
+from hvd_gossip.mixing.kernels.segments import BLOCK, Kernels, Segment, count_blocks, fill_table, pieces
+from hvd_gossip.mixing.kernels.tensor_lists import DENSE, Mask, TensorList, elementwise, layout_of
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Correction", "Update", "correct_momenta", "elementwise", "lerp", "scale_updates", "subtract", "sum_blocks"]
+__all__ = ["Corrections", "correct_momenta", "lerp", "scale_updates", "subtract", "sum_blocks"]
 
 KNEE = 0x44800000
 """The bits of 1024. Larger magnitudes count by their logarithm, so that they do not swamp the sum of their block."""
 SIGNS = 0x2545F4914F6CDD1D
 
 
-class Update(NamedTuple):
-    """A parameter after the optimizer's step, its copy from before the step, and the gain for their difference."""
+class Corrections(NamedTuple):
+    """`m <- m + factor sqrt(v) (before - x)`, which is due when the average of the parameter x has arrived.
 
-    parameter: Tensor
-    copy: Tensor
-    gain: float
+    A missing v counts as 1, and parameters with a factor of zero are skipped.
+    """
 
-
-class Correction(NamedTuple):
-    """`m <- m + factor sqrt(v) (before - x)`, due when the average of the parameter x has arrived."""
-
-    parameter: Tensor
-    before: Tensor
-    momentum: Tensor
-    squares: Tensor | None
-    factor: float
+    parameters: TensorList
+    before: TensorList
+    momenta: TensorList
+    squares: TensorList
+    factors: np.ndarray
 
 
 def subtract(first: Tensor, second: Tensor, out: Tensor | None = None) -> Tensor:
@@ -49,61 +46,68 @@ def subtract(first: Tensor, second: Tensor, out: Tensor | None = None) -> Tensor
 def lerp(start: Tensor, end: Tensor, weight: float | Tensor, out: Tensor | None = None) -> Tensor:
     """Return `torch.lerp`, except that equal infinite values stay as they are."""
     out = torch.empty_like(start) if out is None else out
-    if (
-        KERNELS.triton(out.device)
-        and not isinstance(weight, Tensor)
-        and (segment := elementwise([out, start, end], weight))
-    ):
-        KERNELS.run("lerp", [segment])
+    if KERNELS.triton(out.device) and not isinstance(weight, Tensor) and (rows := common_rows(out, start, end)):
+        KERNELS.run("lerp", [Segment([out, start, end], out.numel() // rows, rows, weight)])
         return out
     return torch.where(start == end, start, torch.lerp(start, end, weight), out=out)
 
 
-def scale_updates(updates: Iterable[Update], decay: float | Tensor) -> None:
-    """Multiply what a step has done besides its weight decay by the gains, and leave the results in the copies too."""
-    segments = []
-    for parameter, copy, gain in updates:
-        if isinstance(decay, Tensor):
-            # Reading a learning rate that is a tensor would wait for the GPU.
+def common_rows(first: Tensor, *others: Tensor) -> int:
+    """Return the number of rows in which a kernel can traverse some tensors together, or 0 if it cannot."""
+    layouts = layout_of(first.shape, first.stride()) if KERNELS.supports(first) else 0
+    for other in others:
+        is_alike = (other.dtype, other.device, other.shape) == (first.dtype, first.device, first.shape)
+        layouts &= layout_of(other.shape, other.stride()) if is_alike else 0
+    if layouts & DENSE:
+        return 1
+    return first.shape[0] if layouts and first.ndim > 1 else 0
+
+
+def scale_updates(parameters: TensorList, copies: TensorList, gains: np.ndarray, decay: float | Tensor) -> None:
+    """Multiply what a step has done besides its weight decay by the gains, and leave the results in the copies too.
+
+    Args:
+        parameters: The parameters after the optimizer's step.
+        copies: Their values before the step.
+        gains: The gain of each parameter. Parameters with a gain of 1 are skipped.
+        decay: The factor by which the weight decay has multiplied the parameters.
+    """
+    where = gains != 1
+    if isinstance(decay, Tensor):
+        # Reading a learning rate that is a tensor would wait for the GPU.
+        for copy in copies.select(where):
             copy.mul_(decay)
-        if segment := elementwise([parameter, copy], gain - 1):
-            segments.append(segment)
-            continue
+    factor = 1.0 if isinstance(decay, Tensor) else float(decay)
+    for index in run_elementwise("scale_updates", [parameters, copies], gains - 1, where, factor):
+        parameter = parameters.tensors[index]
+        copy = copies.tensors[index]
         before = copy if isinstance(decay, Tensor) else copy.mul_(decay)
-        copy.copy_(parameter.add_(subtract(parameter, before, out=copy), alpha=gain - 1))
-    KERNELS.run("scale_updates", segments, 1.0 if isinstance(decay, Tensor) else float(decay))
+        copy.copy_(parameter.add_(subtract(parameter, before, out=copy), alpha=float(gains[index]) - 1))
 
 
-def correct_momenta(corrections: Iterable[Correction]) -> None:
+def correct_momenta(corrections: Corrections) -> None:
     """Apply corrections. Their copies hold undefined values afterwards."""
-    segments = []
-    for parameter, before, momentum, squares, factor in corrections:
-        if segment := elementwise([momentum, before, parameter, squares], factor):
-            segments.append(segment)
-        elif squares is None:
-            momentum.add_(subtract(before, parameter, out=before), alpha=factor)
+    parameters, copies, momenta, second_moments, factors = corrections
+    lists = [momenta.current(), copies, parameters.current(), second_moments.current()]
+    for index in run_elementwise("correct_momenta", lists, factors, factors != 0):
+        momentum, before, parameter, squares = (tensors.tensors[index] for tensors in lists)
+        change = subtract(before, parameter, out=before)
+        if squares is None:
+            momentum.add_(change, alpha=float(factors[index]))
         else:
-            momentum.addcmul_(subtract(before, parameter, out=before), squares.sqrt(), value=factor)
-    KERNELS.run("correct_momenta", segments)
+            momentum.addcmul_(change, squares.sqrt(), value=float(factors[index]))
 
 
-def elementwise(tensors: Sequence[Tensor | None], factor: float) -> Segment | None:
-    """Return tensors of one shape as a segment, or None if the kernels cannot handle them."""
-    first, *others = present = [tensor for tensor in tensors if tensor is not None]
-    kind = (first.dtype, first.device, first.shape)
-    if not KERNELS.supports(first) or any((t.dtype, t.device, t.shape) != kind for t in others):
-        return None
-    if all(tensor.is_contiguous() for tensor in present):
-        return Segment(tensors, first.numel(), 1, factor)
-    if first.dim() == 4 and all(tensor.is_contiguous(memory_format=torch.channels_last) for tensor in present):
-        return Segment(tensors, first.numel(), 1, factor)
-    # The simulator stacks the parameters of its replicas, which lie apart.
-    if all(tensor[0].is_contiguous() for tensor in present):
-        rows = [None if tensor is None else tensor.view(len(first), -1) for tensor in tensors]
-        return Segment(rows, first[0].numel(), len(first), factor)
-    if first.dim() == 5 and all(tensor[0].is_contiguous(memory_format=torch.channels_last) for tensor in present):
-        return elementwise([None if tensor is None else tensor.movedim(2, -1) for tensor in tensors], factor)
-    return None
+def run_elementwise(
+    name: str, lists: Sequence[TensorList], factors: np.ndarray, where: Mask, *scalars: float
+) -> list[int]:
+    """Run a kernel on the selected tensors of some lists, and return the indices that it cannot handle."""
+    fits, rows, lengths = elementwise(*[tensors.forms for tensors in lists])
+    kinds, others = KERNELS.split(lists[0], where, fits)
+    for like, indices in kinds:
+        table = fill_table([tensors.column for tensors in lists], lengths, rows, factors)
+        KERNELS.run_table(name, like, table[indices], *scalars)
+    return others
 
 
 def sum_blocks(values: Tensor) -> Tensor:
@@ -114,8 +118,11 @@ def sum_blocks(values: Tensor) -> Tensor:
     length = values.shape[-1]
     sums = values.new_empty(*values.shape[:-1], count_blocks(length), dtype=torch.float32)
     rows = values.numel() // max(1, length)
-    for at, place in [(slice(None), slice(None))] if KERNELS.supports(values) else pieces(length, 1):
-        part = values[..., at] if KERNELS.supports(values) else values[..., at].float()
+    if KERNELS.supports(values):
+        KERNELS.run("sum_blocks", [Segment([values, sums], length, rows)])
+        return sums
+    for at, place in pieces(length, 1):
+        part = values[..., at].float()
         if KERNELS.supports(part):
             KERNELS.run("sum_blocks", [Segment([part, sums[..., place]], part.shape[-1], rows)])
             continue
@@ -132,8 +139,9 @@ def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Te
     # With these numbers, no operation has to round.
     numbers = torch.arange(4 * 1500, dtype=torch.float32, device="cpu").view(4, -1) % 7
     parameter, copy, momentum, roots = numbers.to(device, dtype)
-    scale_updates([Update(parameter, copy, 1.5)], 0.5)
-    correct_momenta([Correction(parameter, copy + 1, momentum, roots.square(), 0.25)])
+    scale_updates(TensorList([parameter]), TensorList([copy]), np.array([1.5]), 0.5)
+    lists = [TensorList([tensor]) for tensor in (parameter, copy + 1, momentum, roots.square())]
+    correct_momenta(Corrections(lists[0], lists[1], lists[2], lists[3], np.array([0.25])))
     return [parameter, copy, momentum, sum_blocks(momentum), lerp(momentum, roots, 0.25)]
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.non_finite import loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
@@ -77,7 +77,8 @@ class GradientProbe:
         if self._passes.are_incomplete and self._passes.stage is Stage.OWN:
             return
         given = set(map(id, parameters))
-        ids = {id(parameter) for parameter in self.clipped_together() if id(whole_of(parameter)) in given}
+        own = self.clipped_together()
+        ids = {key for key, whole in zip(map(id, own), map(id, wholes_of(own)), strict=True) if whole in given}
         if ids and all(ids.isdisjoint(clip.ids) for clip in self.clips):
             self.clips.append(Clip(ids, norm, limit))
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.algorithms.feedback.trained import whole_of
 from hvd_gossip.torch.sharded.mesh import is_sharded, local
 from hvd_gossip.utils.torch_internals import local_tensor, make_subclass
 

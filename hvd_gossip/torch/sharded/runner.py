@@ -22,6 +22,7 @@ from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 from hvd_gossip.torch.engine.base import Engine
 from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
@@ -53,19 +54,20 @@ class ShardedMeasurements(Measurements):
 
     def _take(
         self,
-        tensors: Sequence[Tensor | None],
+        tensors: TensorList,
         parameters: Sequence[Tensor],
         coordinates: Sequence[slice],
         rows: int,
         like: Tensor,
     ) -> Tensor:
         parts = []
-        for tensor, parameter, where in zip(tensors, parameters, coordinates, strict=True):
+        for tensor, parameter, where in zip(tensors.tensors, parameters, coordinates, strict=True):
             if isinstance(parameter, Shard) and tensor is not None:
                 parts.append(self._take_from_shard(tensor, parameter.whole, where, like))
             else:
                 # The first rank of a replica contributes the plain parameters.
-                parts.append(statistics.take([None if self._mesh.get_local_rank() else tensor], [where], 1, like))
+                own = TensorList([None if self._mesh.get_local_rank() else tensor])
+                parts.append(statistics.take(own, [where], 1, like))
         return torch.cat(parts, dim=1)
 
     def _take_from_shard(self, shard: Tensor, whole: Any, where: slice, like: Tensor) -> Tensor:

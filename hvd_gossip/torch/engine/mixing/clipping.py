@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import repeat
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import clipping
-from hvd_gossip.algorithms.feedback.second_moments import real
 from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, Mean, RankMeans
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.kernels.tensor_lists import real
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 
 __all__ = ["CommonClipping", "own_factor"]
@@ -77,7 +79,7 @@ class CommonClipping:
         for row, clip in enumerate(clips):
             # A gradient that is not finite stays as PyTorch has left it.
             ratio = (factors[row] / own[row]).nan_to_num(1.0, 1.0)
-            scale([p.grad for p in parameters if id(p) in clip.ids and p.grad is not None], ratio)
+            scale([gradient for gradient in gradients_of(parameters, clip) if gradient is not None], ratio)
         return factors
 
     def _agree(self, own_calls: int) -> None:
@@ -96,18 +98,22 @@ class CommonClipping:
         self._means.progress()
 
 
+def gradients_of(parameters: Sequence[Tensor], clip: Clip) -> list[Tensor | None]:
+    """Return the gradient of each parameter that a call has clipped, and None for the others."""
+    pairs = zip(parameters, map(id, parameters), strict=True)
+    return [parameter.grad if key in clip.ids else None for parameter, key in pairs]
+
+
 def matrices_of(parameters: Sequence[Tensor], clip: Clip, like: Tensor) -> list[Tensor]:
     """Return the gradients of a call as rows. Zeros keep the places of the others, so that all ranks' values align."""
-    matrices = []
-    for parameter in parameters:
-        gradient = parameter.grad if id(parameter) in clip.ids else None
+    device = like.device
+    gradients: list[Any] = gradients_of(parameters, clip)
+    for index, gradient in enumerate(gradients):
         if gradient is None:
-            matrices.append(like.expand(1, real_length(parameter)))
-        elif gradient.device == like.device:
-            matrices.append(real(gradient).reshape(1, -1))
-        else:
-            matrices.append(real(gradient).reshape(1, -1).to(like.device))
-    return matrices
+            gradients[index] = like.expand(1, real_length(parameters[index]))
+        elif gradient.dtype.is_complex or gradient.device != device:
+            gradients[index] = real(gradient).to(device)
+    return list(map(Tensor.reshape, gradients, repeat(1), repeat(-1)))
 
 
 def scale(gradients: Sequence[Tensor], factor: Tensor) -> None:

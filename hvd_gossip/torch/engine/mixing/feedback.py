@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 
-from hvd_gossip.algorithms.feedback.local_update import Block, trained_parameters
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
+from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
@@ -127,23 +127,17 @@ class RankFeedback(Feedback):
         self._probe.loss = None
         super().end_step(blocks)
 
-    def before_update(
-        self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
-    ) -> None:
+    def _before_update(self, block: int, trained: Trained, skips: bool) -> None:
         if self.is_coupled:
-            self._fill_gradients(optimizer, skips)
-        if self.shares_second_moments(optimizer):
-            self.share_second_moments([Block(optimizer)], skips)
-        super().before_update(optimizer, block, rows, skips)
+            self._missing.fill(trained.parameters.tensors, skips)
+        if self.shares_second_moments(trained.optimizer):
+            self._share_second_moments([trained], skips)
+        super()._before_update(block, trained, skips)
 
-    def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
+    def _prepare_delayed_average(self, block: int, trained: Trained, share: float) -> None:
         # All ranks must correct the momenta of the same parameters, or the sum of the momenta would change.
-        ((optimizer, _),) = blocks
-        self._fill_gradients(optimizer)
-        super().prepare_delayed_average([Block(optimizer)], share)
-
-    def _fill_gradients(self, optimizer: torch.optim.Optimizer, skips: bool = False) -> None:
-        self._missing.fill([t.parameter for t in trained_parameters(optimizer, self.trained_ids)], skips)
+        self._missing.fill(trained.parameters.tensors)
+        super()._prepare_delayed_average(block, trained, share)
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         super().after_update(optimizer, block)
@@ -153,6 +147,8 @@ class RankFeedback(Feedback):
         """Leave the optimizer usable after its step has raised an error."""
         self.second_moments.after_error()
         self._update_of(0).restore_options()
+        self._stepping = None
+        self._lists.clear()
         self._missing.remove()
 
 
@@ -171,8 +167,8 @@ def step_between(
     stages = [after, before]
 
     def advance(remaining: int, *_: Any) -> None:
-        with torch.no_grad():
-            while len(stages) > remaining:
+        while len(stages) > remaining:
+            with torch.no_grad():
                 stages.pop()()
 
     def evaluate() -> Any:

@@ -51,12 +51,12 @@ class MissingGradients:
         if is_needed or self._is_needed_elsewhere:
             mean.wait()
         while self._unread and self._unread[0].is_done():
-            present, _ = np.split(self._unread.popleft().wait(), 2)
+            present, _ = self._unread.popleft().wait().reshape(2, -1)
             self._is_needed_elsewhere = bool((present < 1).any())
         if not is_needed:
             return
         # The mean is NaN if a rank has died, and then nothing is filled in.
-        for parameter, present, sparse in zip(parameters, *np.split(mean.wait(), 2), strict=True):
+        for parameter, present, sparse in zip(parameters, *mean.wait().reshape(2, -1), strict=True):
             if present > 0 and parameter.grad is None:
                 parameter.grad = sparse_zeros(parameter) if sparse == present else torch.zeros_like(parameter)
                 self._filled.append(parameter)

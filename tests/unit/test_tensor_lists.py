@@ -1,0 +1,64 @@
+"""Lists of tensors as columns, and the parameters that an optimizer trains."""
+
+import gc
+import weakref
+from itertools import permutations
+
+import pytest
+import torch
+from torch import nn
+
+from hvd_gossip.algorithms.feedback.trained import Block, trained_parameters
+from hvd_gossip.mixing.kernels import tensor_lists
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList, elementwise
+
+
+@pytest.mark.parametrize("shape", [(5,), (2, 3), (2, 1, 3, 4), (2, 3, 1, 1), (2, 3, 4, 5), (2, 3, 2, 4, 5)])
+def test_layouts_are_those_that_pytorch_finds(shape):
+    for order in permutations(range(len(shape))):
+        dense = torch.empty(shape).permute(order)
+        for tensor in (dense, dense[::2], dense[..., ::2]):
+            expected = {
+                tensor_lists.CONTIGUOUS: tensor.is_contiguous(),
+                tensor_lists.CHANNELS_LAST: tensor.is_contiguous(memory_format=torch.channels_last),
+                tensor_lists.STACKED: tensor[0].is_contiguous(),
+                tensor_lists.STACKED_CHANNELS_LAST: tensor[0].is_contiguous(memory_format=torch.channels_last),
+            }
+            assert TensorList([tensor]).forms.layouts.tolist() == [sum(filter(expected.get, expected))]
+
+
+def test_kernels_get_only_tensors_that_are_alike():
+    matrix = torch.zeros(2, 3)
+    others = [matrix.clone(), None, torch.zeros(2, 6)[:, :3], matrix.double(), torch.zeros(3, 2).T, torch.zeros(2, 2)]
+    traversal = elementwise(TensorList([matrix] * 6).forms, TensorList(others).forms)
+    assert traversal.rows.tolist() == [1, 1, 2, 0, 0, 0]
+
+
+def test_a_list_follows_new_memory_and_new_tensors():
+    parameter = nn.Parameter(torch.zeros(4))
+    tensors = TensorList([parameter, None])
+    assert tensors.current() is tensors.current([parameter, None]) is tensors
+    parameter.data = torch.zeros(6)
+    assert tensors.current().addresses.tolist() == [parameter.data_ptr(), 0]
+    assert tensors.current().forms.lengths.tolist() == [6, 0]
+    assert tensors.current([parameter, torch.zeros(2)]).forms.lengths.tolist() == [6, 2]
+
+
+def test_the_caches_keep_no_tensor_alive():
+    tensor = torch.zeros(4)
+    reference = weakref.ref(tensor)
+    elementwise(TensorList([tensor]).forms)
+    del tensor
+    gc.collect()
+    assert reference() is None
+
+
+def test_frozen_empty_and_tied_parameters_are_left_out():
+    first, frozen, last = (nn.Parameter(torch.zeros(3)) for _ in range(3))
+    frozen.requires_grad_(False)
+    groups = [{"params": [first, frozen, nn.Parameter(torch.zeros(0))]}, {"params": [nn.Parameter(first.data), last]}]
+    block = Block(torch.optim.SGD(groups))
+    trained = trained_parameters(block)
+    assert trained.positions.tolist() == [0, 4]
+    assert trained.groups.tolist() == [0, 1]
+    assert trained_parameters(block, {id(frozen)}).positions.tolist() == [1]

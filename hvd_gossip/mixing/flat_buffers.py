@@ -5,6 +5,8 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import compress, count
+from operator import ne
 
 import torch
 from torch import Tensor
@@ -236,8 +238,7 @@ class FlatGradients:
         self._own_flags = []
         for buffer, members, length in zip(self.buffers, self._layout.members, self._layout.lengths, strict=True):
             gradients = [self.parameters[i].grad for i in members]
-            for i, gradient in zip(members, gradients, strict=True):
-                self._put(self._views[i], gradient)
+            self._put([self._views[i] for i in members], gradients)
             # A replica that skips a parameter steps with the others' mean gradient, unless none has one.
             flags = [(g is not None, g is not None and g.is_sparse) for g in gradients]
             values = torch.tensor(flags, dtype=buffer.dtype, device="cpu")
@@ -246,13 +247,19 @@ class FlatGradients:
         return self.buffers
 
     @staticmethod
-    def _put(view: Tensor, gradient: Tensor | None) -> None:
-        if gradient is None:
-            view.zero_()
-        elif gradient.is_sparse:
-            view.copy_(gradient.to_dense())
-        elif gradient.data_ptr() != view.data_ptr():
-            view.copy_(gradient)
+    def _put(views: list[Tensor], gradients: list[Tensor | None]) -> None:
+        dense = {}
+        for place, gradient in enumerate(gradients):
+            if gradient is None:
+                views[place].zero_()
+            elif gradient.is_sparse:
+                views[place].copy_(gradient.to_dense())
+            else:
+                dense[place] = gradient
+        targets = [views[place] for place in dense]
+        are_apart = list(map(ne, map(Tensor.data_ptr, targets), map(Tensor.data_ptr, dense.values())))
+        if any(are_apart):
+            torch._foreach_copy_(list(compress(targets, are_apart)), list(compress(dense.values(), are_apart)))
 
     def scatter(self, shared: bool = True) -> None:
         """Give every parameter its exchanged gradient; rows that are zero everywhere leave a sparse one.
@@ -262,14 +269,15 @@ class FlatGradients:
                 where that is not zero.
         """
         for index, members in enumerate(self._layout.members):
-            for i, (present, sparse) in zip(members, self._read_flags(index), strict=True):
-                # `module.to` replaces the data of the very tensor that a parameter has as its gradient.
-                view = self._views[i].detach()
-                if self.parameters[i].stride() != view.stride():
-                    # Fused optimizers expect the memory format that a script has given the parameter since.
-                    view = torch.empty_like(self.parameters[i]).copy_(view)
+            parameters = [self.parameters[i] for i in members]
+            # `module.to` replaces the data of the very tensor that a parameter has as its gradient.
+            views = list(map(Tensor.detach, [self._views[i] for i in members]))
+            for place in compress(count(), map(ne, map(Tensor.stride, parameters), map(Tensor.stride, views))):
+                # Fused optimizers expect the memory format that a script has given the parameter since.
+                views[place] = torch.empty_like(parameters[place]).copy_(views[place])
+            for parameter, view, (present, sparse) in zip(parameters, views, self._read_flags(index), strict=True):
                 present = present or (not shared and bool(view.any()))
-                self.parameters[i].grad = (view.to_sparse(1) if sparse else view) if present else None
+                parameter.grad = (view.to_sparse(1) if sparse else view) if present else None
 
     def _read_flags(self, index: int) -> Sequence[Sequence[bool]]:
         """Return for each parameter of a buffer whether any replica has a gradient, and whether any is sparse."""

@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.trained import Trained, whole_of
+from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
 from hvd_gossip.mixing.kernels.updates import Corrections, correct_momenta, scale_updates
 from hvd_gossip.utils import accelerator
 
-__all__ = ["LocalUpdate", "correction_factors", "whole_of"]
+__all__ = ["LocalUpdate", "correction_factors"]
 
 MIN_OWN_GROUP_LENGTH = 1 << 16
 """On a CPU, a parameter group of its own costs a tensor of this size less than a copy for its gain."""

@@ -54,7 +54,6 @@ ALL_BLOCKS = range(1 << 50)
 MAX_TENSORS = 8
 ENTRY = struct.Struct(f"qqqd{2 * MAX_TENSORS}q")
 """`Segment` in `blocks.h`."""
-SINGLE_ENTRY = struct.Struct(f"qqqdq{8 * (2 * MAX_TENSORS - 1)}x")
 GPU_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 CACHE_VARIABLE = "TRITON_CACHE_DIR"
 
@@ -297,17 +296,6 @@ def fill_table(
         table[:, 4 + 2 * index] = addresses
         table[:, 5 + 2 * index] = row_bytes
     return table
-
-
-def build_numbered_table(tensors: Sequence[Tensor], word_bytes: int) -> tuple[bytes, int]:
-    """Do the same, with fewer calls, for segments that hold the words of one tensor and its index as the factor."""
-    entries = []
-    tiles = 0
-    for index, tensor in enumerate(tensors):
-        length = tensor.nbytes // word_bytes
-        entries.append(SINGLE_ENTRY.pack(length, 1, tiles, index, tensor.data_ptr()))
-        tiles += -(-length // (TILE_BLOCKS * BLOCK))
-    return b"".join(entries), tiles
 
 
 def count_blocks(length: int) -> int:

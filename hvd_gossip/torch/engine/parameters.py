@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.algorithms.feedback.trained import whole_of
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.layout import check_tensors

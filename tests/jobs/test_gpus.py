@@ -59,6 +59,14 @@ def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
         assert 0 < many <= few
 
 
+@pytest.mark.parametrize("optimizer", ["adamw", pytest.param("sgd", marks=pytest.mark.exhaustive)])
+def test_no_method_adds_more_than_8_calls_per_tensor_and_2000_per_step(run, optimizer):
+    added = json.loads(run(2, SCRIPTS / "counts_step_calls.py", CHECK.parent, optimizer).check().out)
+    for method, few in added["160"].items():
+        assert 0 < few <= 8 * 160 + 2000, method
+        assert added["480"][method] - few <= 8 * 320, method
+
+
 def test_the_check_fails_where_its_jobs_do(tmp_path):
     job = finish(start(0, "bash", CHECK, tmp_path / "check.txt", HVD_GOSSIP_LAUNCHER="false"))
     assert job.status == 1 and "FAIL speed: status 1" in job.out and "0 passed" in job.out

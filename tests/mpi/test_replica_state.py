@@ -297,8 +297,9 @@ def test_replica_state_and_init_from_resume_with_the_same_optimizer_state(here, 
     load(model, optimizer, folder)
     resumed = {name: optimizer.state[parameter] for name, parameter in model.named_parameters()}
     moments = Means()
+    shapes = {name: parameter.shape for name, parameter in model.named_parameters()}
     for state in states:
-        add_optimizer(moments, state, {name: parameter.shape for name, parameter in model.named_parameters()})
+        add_optimizer(moments, state, shapes, is_stacked=False)
     torch.testing.assert_close(resumed, by_parameter(moments))
     assert set().union(*resumed.values()) == averaged | copied
     for index, entries in enumerate(resumed.values()):

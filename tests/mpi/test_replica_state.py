@@ -274,6 +274,8 @@ class WithBasis(torch.optim.Adam):
 )
 def test_replica_state_and_init_from_resume_with_the_same_optimizer_state(here, folder, kind, averaged, copied):
     """The three replicas have taken different numbers of steps, and the first has no state for the scalar."""
+    # Without a process group, every rank would write the whole checkpoint.
+    mesh_of(1)
 
     def begin():
         torch.manual_seed(0)

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback.trained import whole_of
+from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.layout import check_tensors
@@ -87,7 +87,7 @@ class OptimizerParameters:
         described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in tensors]
         self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
         self.tensors = tensors
-        self.wholes = list(map(whole_of, tensors))
+        self.wholes = wholes_of(tensors)
         self._kinds = list(map(kind_of, tensors))
         self.ids.clear()
         self.ids.update(map(id, tensors))

@@ -16,7 +16,9 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.notices import describe_method
+from hvd_gossip.compression.base import all_finite
 from hvd_gossip.metrics.probe import Probe
+from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.gradients import Loss
 from hvd_gossip.train import own_recipe
@@ -284,7 +286,7 @@ class Backend(ABC):
 
     def has_finite_parameters(self) -> bool:
         """Return whether the replicas are intact. If so, a loss of NaN was the mean over a batch without labels."""
-        return all(bool(tensor.isfinite().all()) for tensor in self._parameters())
+        return all(all_finite(as_real(tensor.detach().flatten())) for tensor in self._parameters())
 
     def _parameters(self) -> Iterable[Tensor]:
         return (parameter for parameter in self.model.parameters() if parameter.requires_grad)

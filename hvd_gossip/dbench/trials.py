@@ -20,7 +20,7 @@ from hvd_gossip.train.backends.computation import Computation
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
 from hvd_gossip.train.backends.task_model import build_model
-from hvd_gossip.train.backends.trial_passes import training_batch
+from hvd_gossip.train.backends.trial_passes import first_test_batch, training_batch
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 
 __all__ = ["Trial", "Trials"]
@@ -170,5 +170,7 @@ def time_step(backend: SimulatedBackend | AsynchronousSimulation) -> float:
 def time_test_sample(model: nn.Module, task: Task, device: torch.device) -> float:
     """Return the seconds per sample of an evaluation of the first test batch."""
     begin = time.perf_counter()
-    _, _, samples = evaluation.totals(model, task, device, size=len(task.test)).tolist()
-    return (time.perf_counter() - begin) / samples
+    batch = first_test_batch(task, device)
+    # The copy waits for a GPU.
+    evaluation.model_totals(model, task, [batch]).sums.cpu()
+    return (time.perf_counter() - begin) / len(batch.indices)

@@ -129,8 +129,8 @@ def rate_beyond(scores: Mapping[float, float]) -> float | None:
 
 def describe(name: str, n: int, found: Search) -> str:
     """Return a line with the best learning rate of a finished search, and the validation loss of each one."""
-    last = {spec.learning_rate: log.read(spec.folder / "metrics.jsonl")[-1] for spec in found.specs}
-    if metrics := [record["metric"] for record in last.values() if "test_samples" in record and "loss" not in record]:
+    last = [log.read(spec.folder / "metrics.jsonl")[-1] for spec in found.specs]
+    if metrics := [record["metric"] for record in last if "test_samples" in record and "loss" not in record]:
         return f"{name} at n = {n}: learning rate {best_rate(found.scores):g} (by the validation {metrics[0]})"
     losses = sorted((spec.learning_rate, -score_of(spec, "loss")) for spec in found.specs)
     listed = ", ".join(f"{loss:.4g} at {rate:g}" for rate, loss in losses)

@@ -35,7 +35,7 @@ from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, on_dev
 from hvd_gossip.utils.model_state import preserved
 from hvd_gossip.utils.seeding import Purpose, Seeds
 
-__all__ = ["Evaluator", "count_replica_samples", "evaluate", "is_close", "read_batch", "test_batches", "totals"]
+__all__ = ["Evaluator", "count_replica_samples", "evaluate", "is_close", "read_batch", "test_batches"]
 
 BATCH_SIZE = 128
 CHUNK_SAMPLES = 1024
@@ -74,12 +74,6 @@ def read_batch(task: Task, indices: list[int], device: torch.device) -> LoadedBa
     """Return some test samples on a device."""
     inputs, targets = on_device(task.test.__getitems__(indices), device)
     return LoadedBatch(inputs, targets, indices)
-
-
-def totals(model: nn.Module, task: Task, device: torch.device, size: int = 1) -> Tensor:
-    """Return the weighted loss, its weight and the samples of the first test batch."""
-    first = read_batch(task, next(iter(test_batches(task, size))), device)
-    return model_totals(model, task, [first]).sums[:3].cpu()
 
 
 @torch.no_grad()

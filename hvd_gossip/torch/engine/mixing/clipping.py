@@ -48,11 +48,6 @@ class CommonClipping:
         self._steps = 0
         self._poll: Mean | None = None
 
-    @property
-    def is_active(self) -> bool:
-        """Whether each step waits for all ranks."""
-        return self._calls > 0
-
     def apply(self, mixer: Mixer, skips: bool = False) -> Tensor | None:
         """Rescale the gradients, on all ranks together. Return the common factors, or None if no rank clips.
 

@@ -9,7 +9,7 @@
 #                                           lint    ruff and mypy
 #                                           docs    offline build of the manual, without warnings
 #                                           links   the manual's links to other sites; needs internet access
-#                                           unit    tests in one process, and the examples of docstrings
+#                                           unit    tests in one process, docstring examples, and collection of all tests
 #                                           jobs    tests that start jobs
 #                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1, 6, 7
 #                                           mpich   a sample of the tests of the exchange on a second MPI
@@ -145,6 +145,8 @@ if chosen links; then enqueue 1 check links sphinx-build -q -b linkcheck docs "$
 unit=(parallel_tests unit tests/unit hvd_gossip --doctest-modules)
 if chosen unit; then enqueue "$workers" "${unit[@]}"
 elif chosen quick; then enqueue "$workers" "${unit[@]}" --quick; fi
+# Each other part collects one folder, and would miss a conflict between folders that stops a plain pytest.
+if chosen unit; then enqueue 1 check collection python -m pytest --collect-only -qq -p no:cacheprovider; fi
 # Ranks spin while they wait for each other, so each one takes a slot.
 if chosen mpi; then
   read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"

@@ -6,7 +6,7 @@ import re
 import runpy
 from pathlib import Path
 
-from test_floors import FLOORS
+from .test_floors import FLOORS
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "docs" / "figures" / "levels.py"

@@ -9,13 +9,14 @@ from pathlib import Path
 import pytest
 import torch
 from pretended_cuda import pretended_cuda
-from test_own_task_runs import in_a_folder, model_with, refusal, simulate  # noqa: F401
 from torch.nn import functional as F
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.seeding import Seeds
+
+from .test_own_task_runs import in_a_folder, model_with, refusal, simulate  # noqa: F401
 
 DICTS = "data = [dict(x=a, labels=b) for a, b in data]\n"
 CROSS_ENTROPY = "each = nn.functional.cross_entropy(linear(x), labels, reduction='none'); "

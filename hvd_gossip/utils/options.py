@@ -15,7 +15,7 @@ import yaml
 from jsonargparse import ArgumentError, ArgumentParser, Namespace, set_loader
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
-from hvd_gossip.utils import yaml_files
+from hvd_gossip.utils import limits, yaml_files
 from hvd_gossip.utils.yaml_files import Scalar, values_of
 
 __all__ = [
@@ -44,6 +44,7 @@ EXPECTED: dict[Any, str] = {
     int: "an integer",
     float: "a number",
     str: "a string",
+    **{kind: f"an integer from {lowest} to {highest:,}" for kind, (lowest, highest) in limits.RANGES.items()},
 }
 """The types of single values in words."""
 SYNONYMS = {"learning_rate": "lr.base", "topology": "graph"}

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import sys
 import unicodedata
 from collections.abc import Container
 from pathlib import Path
 
-__all__ = ["duration", "is_terminal", "printable"]
+__all__ = ["duration", "is_terminal", "printable", "shell_path"]
 
 TERMINALS = ("/dev/pts/", "/dev/tty", "/dev/console")
 
@@ -60,6 +61,23 @@ def printable(text: str, missing: Container[str] = ()) -> str:
         else letter
         for letter in text
     )
+
+
+def shell_path(path: str | Path) -> str:
+    r"""Return a path as one word of a command that we print, which neither a shell nor a terminal interprets.
+
+    Example:
+        >>> print(shell_path("-a"), shell_path("my run;x"), shell_path("a\tb"))
+        ./-a 'my run;x' $'a\tb'
+    """
+    text = str(path)
+    if text.startswith("-"):
+        text = f"./{text}"
+    if printable(text) == text and "\n" not in text:
+        return shlex.quote(text)
+    # Bash and zsh read the escapes of Python's bytes within $'…'.
+    escaped = os.fsencode(text).decode("latin-1").encode("unicode_escape").decode()
+    return "$'" + escaped.replace("'", r"\'") + "'"
 
 
 def duration(seconds: float) -> str:

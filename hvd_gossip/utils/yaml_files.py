@@ -11,7 +11,7 @@ from yaml.constructor import ConstructorError
 
 from hvd_gossip.utils.text_files import open_text
 
-__all__ = ["Scalar", "load", "parse_mapping", "read_mapping", "values_of"]
+__all__ = ["Scalar", "load", "parse_mapping", "read_mapping", "read_stored", "values_of"]
 
 MAX_CHARACTERS = 1_000_000
 MAX_VALUES = 50_000
@@ -187,3 +187,8 @@ def read_mapping(path: Path) -> dict[Any, Any]:
     except (OSError, UnicodeError) as error:
         raise ValueError(f"{path} cannot be read as YAML: {error}") from error
     return parse_mapping(text, path)
+
+
+def read_stored(path: Path) -> dict[str, Any]:
+    """Return the names and typed values in a YAML file that this package has written."""
+    return values_of(read_mapping(path))

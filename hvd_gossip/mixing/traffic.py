@@ -14,7 +14,7 @@ from torch import Tensor
 
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Traffic"]
+__all__ = ["Traffic", "ring_share"]
 
 
 @dataclass
@@ -29,6 +29,9 @@ class Traffic:
         waited: the part of it, or of computation that hides it, in which the rank waited for others, in seconds
             of the host.
         neighbors: neighbors that received something, counted anew in every round.
+        inter_node_bytes: the part of `bytes` that is known to have left the node. Where an average is counted for all
+            ranks alike, each has the mean over the ranks.
+        allreduce_bytes: the part of `bytes` in allreduces of the whole job, whose nodes `between_nodes` is told.
     """
 
     bytes: int = 0
@@ -36,6 +39,8 @@ class Traffic:
     seconds: float = 0.0
     waited: float = 0.0
     neighbors: int = 0
+    inter_node_bytes: int = 0
+    allreduce_bytes: int = 0
 
     def __post_init__(self) -> None:
         self._stopwatch: accelerator.Stopwatch | None = None
@@ -86,8 +91,42 @@ class Traffic:
         finally:
             self.stop(start)
 
-    def count_allreduce(self, buffer: Tensor, size: int, dtype: torch.dtype | None = None) -> None:
-        """Add a ring allreduce of n ranks, the cheapest there is: `2 (n - 1)/n` of the buffer, `2 (n - 1)` messages."""
+    def count_allreduce(
+        self, buffer: Tensor, size: int, dtype: torch.dtype | None = None, inter_node_share: float | None = None
+    ) -> None:
+        """Add a ring allreduce of n ranks, the cheapest there is: `2 (n - 1)/n` of the buffer, `2 (n - 1)` messages.
+
+        Args:
+            buffer: what is averaged.
+            size: the number of ranks, n.
+            dtype: the format in which it travels (default: its own).
+            inter_node_share: the fraction that leaves its node (default: that of a ring through the whole job).
+        """
         nbytes = buffer.nbytes if dtype is None else buffer.numel() * dtype.itemsize
-        self.bytes += 2 * (size - 1) * nbytes // size
+        sent = 2 * (size - 1) * nbytes // size
+        self.bytes += sent
         self.messages += 2 * (size - 1)
+        if inter_node_share is None:
+            self.allreduce_bytes += sent
+        else:
+            self.inter_node_bytes += round(inter_node_share * sent)
+
+    def between_nodes(self, nodes: Sequence[int]) -> float:
+        """Return the bytes that have left the node, given the node of each rank of the job."""
+        return self.inter_node_bytes + ring_share(nodes) * self.allreduce_bytes
+
+
+def ring_share(nodes: Sequence[int]) -> float:
+    """Return the fraction of a ring's links that join two nodes, if it visits each node once.
+
+    Args:
+        nodes: the node of each rank, or nothing if each rank counts as a node.
+
+    Example:
+        >>> ring_share([0, 0, 0, 0, 1, 1, 1, 1]), ring_share([0, 0])
+        (0.25, 0.0)
+    """
+    count = len(set(nodes))
+    if count == 1:
+        return 0.0
+    return count / len(nodes) if nodes else 1.0

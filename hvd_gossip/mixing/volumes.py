@@ -11,11 +11,12 @@ import torch
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.topologies.cliques import Cliques, Nodes
 from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
-from hvd_gossip.graphs.topologies.lattices import halo_messages
+from hvd_gossip.graphs.topologies.lattices import Lattice, halo_messages
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.kernels.clique_average import returned_dtype
+from hvd_gossip.mixing.traffic import ring_share
 
-__all__ = ["Volume", "volume"]
+__all__ = ["Volume", "inter_node_degrees", "volume"]
 
 
 class Volume(NamedTuple):
@@ -25,11 +26,13 @@ class Volume(NamedTuple):
         bytes: of all its messages.
         messages: their number, if none is cut into chunks.
         neighbors: the replicas whose averages hold its values; for groups on a graph, those in other groups.
+        inter_node_bytes: the part of `bytes` that leaves its node, as if all slices of a group had the same length.
     """
 
     bytes: np.ndarray
     messages: np.ndarray
     neighbors: np.ndarray
+    inter_node_bytes: np.ndarray
 
 
 @lru_cache(maxsize=128)
@@ -38,7 +41,7 @@ def volume(
 ) -> Volume:
     """Return what each replica sends to average a vector of `length` real numbers.
 
-    The nodes of the replicas only matter for a dense lattice, whose blocks follow them.
+    The blocks of a dense lattice follow the nodes of the replicas.
 
     Example:
         >>> from hvd_gossip.graphs import complete, ring
@@ -48,7 +51,8 @@ def volume(
     n = topology.n
     if topology.is_allreduce:
         nbytes = 2 * (n - 1) * length * dtype.to_real().itemsize // n
-        return Volume(np.full(n, nbytes), np.full(n, 2 * (n - 1)), np.full(n, n - 1))
+        leaving = np.full(n, round(ring_share(nodes) * nbytes))
+        return Volume(np.full(n, nbytes), np.full(n, 2 * (n - 1)), np.full(n, n - 1), leaving)
     if isinstance(topology, GroupMeans):
         return volume_of_groups(topology, length, dtype, compression, nodes)
     return volume_of_rows(topology, np.arange(n), np.full(n, length), dtype, compression, nodes)
@@ -67,17 +71,20 @@ def volume_of_rows(
     cliques = sliced_cliques(topology, compression is not None, nodes)
     if cliques is None:
         degrees = topology.degrees()[1][ranks].astype(np.int64)
-        return Volume(degrees * lengths * sent, degrees * (lengths > 0), degrees)
+        leaving = inter_node_degrees(topology, nodes)[ranks] * lengths * sent
+        return Volume(degrees * lengths * sent, degrees * (lengths > 0), degrees, leaving)
     others = cliques.sizes[ranks] - 1
     own = slice_lengths(lengths, cliques.places[ranks], others + 1)
     returned = returned_dtype(topology, dtype, compression).itemsize
     nbytes = (lengths - own) * sent + others * own * returned
+    leaving = nbytes * inter_node_members(cliques, nodes)[ranks] // np.maximum(others, 1)
     lattice = topology.lattice
     if lattice is None or cliques.largest == topology.n:
         neighbors = others if lattice is None else np.full(len(ranks), lattice.k)
-        return Volume(nbytes, 2 * others * (lengths > 0), neighbors)
+        return Volume(nbytes, 2 * others * (lengths > 0), neighbors, leaving)
     messages = 2 * others + halo_messages(lattice, cliques)[ranks]
-    return Volume(nbytes + lattice.k * own * sent, messages * (lengths > 0), np.full(len(ranks), lattice.k))
+    leaving += inter_node_halo_rows(lattice, cliques, nodes)[ranks] * own * sent
+    return Volume(nbytes + lattice.k * own * sent, messages * (lengths > 0), np.full(len(ranks), lattice.k), leaving)
 
 
 def volume_of_groups(
@@ -93,7 +100,37 @@ def volume_of_groups(
     between = volume_of_rows(
         topology.between, topology.groups, own, dtype, compression, topology.nodes_of_groups(nodes)
     )
-    return Volume(inside + between.bytes, 2 * others * (length > 0) + between.messages, between.neighbors * is_owner)
+    messages = 2 * others * (length > 0) + between.messages
+    leaving = inside * inter_node_members(groups, nodes) // np.maximum(others, 1) + between.inter_node_bytes
+    return Volume(inside + between.bytes, messages, between.neighbors * is_owner, leaving)
+
+
+def inter_node_degrees(topology: Topology, nodes: Nodes) -> np.ndarray:
+    """Return the number of each replica's out-neighbors on other nodes."""
+    if len(set(nodes)) == len(nodes):
+        return topology.degrees()[1].astype(np.int64)
+    receivers, senders, _ = topology.coordinates()
+    node = np.asarray(nodes)
+    return np.bincount(senders[node[senders] != node[receivers]], minlength=topology.n)
+
+
+def inter_node_members(cliques: Cliques, nodes: Nodes) -> np.ndarray:
+    """Return for each replica how many members of its group are on other nodes."""
+    if not nodes:
+        return cliques.sizes - 1
+    return cliques.sizes - Cliques(cliques.labels * (max(nodes) + 1) + np.asarray(nodes)).sizes
+
+
+def inter_node_halo_rows(lattice: Lattice, blocks: Cliques, nodes: Nodes) -> np.ndarray:
+    """Return how many rows of its slice each replica sends to owners on other nodes, in the two adjacent blocks."""
+    node = np.asarray(nodes or range(lattice.n))
+    sizes = np.diff(blocks.starts)
+    rows = np.zeros(lattice.n, np.int64)
+    for shift, count in ((1, lattice.after), (-1, lattice.before)):
+        adjacent = (blocks.labels - shift) % len(sizes)
+        owners = blocks.starts[adjacent] + blocks.places * sizes[adjacent] // blocks.sizes
+        rows += count * (node[owners] != node)
+    return rows
 
 
 def slice_lengths(length: int | np.ndarray, places: np.ndarray, slices: int | np.ndarray) -> np.ndarray:

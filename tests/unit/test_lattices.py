@@ -172,6 +172,7 @@ def test_each_rank_and_each_link_carry_what_is_counted(seed):
     leaving = np.zeros(topology.n)
     for rank, backend in enumerate(backends):
         leaving[nodes[rank]] += sum(nbytes for peer, nbytes in backend.sent.items() if nodes[peer] != nodes[rank])
+    assert counted.inter_node_bytes.sum() == leaving.sum()
     cost = gossip_cost(topology, length, Machine(size, inter_node=Link(0, 1)), 2 if compression else 4)
     assert (cost.bytes, cost.messages) == pytest.approx((counted.bytes.max(), counted.messages.max()))
     assert not leaving.any() or cost.link_bytes == pytest.approx(leaving.max())

@@ -7,6 +7,8 @@ from typing import Final, Literal
 
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
+from hvd_gossip.utils.limits import Epochs, Replicas, Workers
+
 __all__ = ["OWN", "ClockConfig", "DataConfig", "LRScheduleConfig", "OptimizerConfig", "TrainConfig"]
 
 OWN: Final = "task"
@@ -33,7 +35,7 @@ class DataConfig:
     validation: OpenUnitInterval | None = None
     """Fraction of the training set to hold out and evaluate on instead of the test set, e.g. 0.1. Use it to tune
     hyperparameters (default: none)."""
-    workers: NonNegativeInt | None = None
+    workers: Workers | None = None
     """Number of data loader workers per rank or simulation. With 0, data is loaded in the training process (default:
     one for each spare core, up to the number in the task's recipe)."""
     fraction: OpenUnitInterval | None = None
@@ -113,7 +115,7 @@ class ClockConfig:
     link: list[str] | str = field(default_factory=list)
     """Latency, bandwidth and overhead of a link, written as intra_node:… or inter_node:… as in hvd-gossip recommend, or
     a list of both."""
-    ranks_per_node: PositiveInt = 1
+    ranks_per_node: Replicas = 1
     """Number of replicas per node. They share the node's network link."""
     parameters: PositiveFloat | None = None
     """Number of parameters used to time messages, e.g. 124e6 when a small model stands in for a large one (default: the
@@ -199,12 +201,12 @@ class TrainConfig:
     """Whether to average all replicas at the end, recompute BatchNorm statistics on the training data, and write
     merged.pt and merged.json to the run folder. With true, the replicas are also scored if evaluate is averaged
     (default: the model is written)."""
-    epochs: PositiveInt | None = None
+    epochs: Epochs | None = None
     """Number of epochs (default: from the task's recipe)."""
     steps_per_epoch: NonNegativeInt | None = None
     """Number of steps in an epoch. Each epoch continues in the data where the last one ended. With 0, an epoch is one
     pass over the training set (default: from the task's recipe)."""
-    n: PositiveInt | None = None
+    n: Replicas | None = None
     """Expected number of replicas. A job with a different number of ranks is rejected (default: not checked)."""
     seed: NonNegativeInt = 1
     """Random seed for model initialization, data order, non-IID sharding, augmentation and dropout."""
@@ -245,8 +247,8 @@ class TrainConfig:
     compile: bool | None = None
     """Whether to compile the model with torch.compile for training (default: from the task's recipe)."""
     recipe_version: Literal[1, 2, 3] | None = None
-    """The version of the defaults. With 2, learning rates are those of release 0.6.0. With 1, cifar10, imagenet,
-    wikitext2 and Kaldi files also have the defaults and the augmentation of release 0.4.1 (default: 3; a resumed run
-    keeps its version)."""
+    """The version of the recipes' defaults. Version 3 has other learning rates than 2, and 2 has other defaults and
+    augmentation than 1 for cifar10, imagenet, wikitext2 and Kaldi files (default: 3; a resumed run keeps its
+    version)."""
     extension: str | None = None
     """A FILE.py that registers your own algorithms, graphs or compressors by name; see docs/extending.rst."""

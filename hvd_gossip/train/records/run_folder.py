@@ -34,7 +34,7 @@ from hvd_gossip.train.records.checkpoint import check_format, complete_checkpoin
 from hvd_gossip.utils.cores import count_cores, processor_name, usable_cores
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.version import version as own_version
-from hvd_gossip.utils.yaml_files import read_mapping, values_of
+from hvd_gossip.utils.yaml_files import read_stored
 
 __all__ = [
     "ABOUT",
@@ -164,7 +164,7 @@ def read_config(path: Path) -> dict[str, Any]:
     """
     check_format(path.parent / "checkpoints")
     try:
-        values = values_of(read_mapping(path))
+        values = read_stored(path)
     except ValueError as error:
         raise ValueError(f"{path} is damaged ({error}). Restore it, or choose another run folder.") from error
     return configuration.unflatten(configuration.stored(configuration.flat(values)))

@@ -74,8 +74,10 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     config = from_first(ranks, partial(setup.keep_recipe, config, size))
     ada_rule = from_first(ranks, partial(adaptive_graph.choose_rule, config, size))
     task = share_task(config, ranks, size) if config.task in LOADED_ONCE else None
-    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size, task, ada_rule)))
-    parts = parts._replace(name=name_of(typed, config))
+    is_open = from_first(ranks, partial(setup.may_fall_back, config, size, typed))
+    build = partial(setup.build, config, size, task, ada_rule, is_open)
+    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(build))
+    parts = parts._replace(name=name_of(typed, parts.config))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend: type[MPIBackend] = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
@@ -153,9 +155,9 @@ def simulate(config: TrainConfig) -> Path:
             config = dataclasses.replace(config, graph=DENSE)
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
-    parts = setup.build(config, n)
+    parts = setup.build(config, n, is_open=setup.may_fall_back(config, n, typed))
     parts = parts._replace(config=with_vmap_defaults(config, parts.config, parts.task.recipe))
-    parts = parts._replace(name=name_of(typed, config))
+    parts = parts._replace(name=name_of(typed, parts.config))
     configuration.check_simulated(parts.config)
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend
     while (path := Trainer(parts, backend(parts)).run()) is None:

@@ -18,7 +18,8 @@ from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options
-from hvd_gossip.algorithms.method_choice import choose_method
+from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
+from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.algorithms.registry import MEAN
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
@@ -32,8 +33,8 @@ from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.train import adaptive_graph, config as configuration, own_recipe, recipe
 from hvd_gossip.train.adaptive_graph import AdaRule
 from hvd_gossip.train.neighbors import count_neighbors
-from hvd_gossip.train.optimizers import mark_hidden_layers
-from hvd_gossip.train.options import ClockConfig, TrainConfig
+from hvd_gossip.train.optimizers import create_optimizer, mark_hidden_layers
+from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
 from hvd_gossip.utils.seeding import Seeds
@@ -93,14 +94,20 @@ class Setup(NamedTuple):
         return (graph.degree + 1) * self.config.n // graph.n
 
 
-def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRule | None = None) -> Setup:
+def build(
+    config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRule | None = None, is_open: bool = False
+) -> Setup:
     """Build the parts of a run on n replicas. Its task is loaded and its rule for Ada chosen, unless they are given.
+
+    `is_open` is the result of `may_fall_back`, which is needed if `choose_algorithm` has replaced the user's algorithm.
 
     Raises:
         ValueError: values that are impossible or contradict each other, or data that is missing.
     """
     configuration.check_values(config, n)
-    config = choose_graph(choose_algorithm(config, n) if config.algorithm == AUTO else config, n)
+    typed = config.algorithm
+    config = choose_graph(choose_algorithm(config, n) if typed == AUTO else config, n)
+    is_open = is_open or may_fall_back(config, n, typed)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
     task = task or load_task(config, n)
@@ -111,6 +118,10 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
     check_samples(task, config, n)
     config = keep_recipe(config, n)
     resolved = configuration.resolve(config, task, n)
+    if is_open and lacks_rule(resolved.optimizer):
+        # The mean overlaps with the backward pass by itself.
+        config = dataclasses.replace(config, algorithm=MEAN, compression=resolved.compression, overlap=False)
+        resolved = configuration.resolve(config, task, n)
     recipe.check_rate(config, task)
     task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
     own_recipe.check_options(resolved, task)
@@ -129,6 +140,20 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
         task = dataclasses.replace(task, models=models)
     conventions = run_folder.read_conventions(first_part(resolved, n))
     return Setup(resolved, task, method, graph, conventions, epoch_samples=epoch_samples)
+
+
+def may_fall_back(config: TrainConfig, n: int, typed: str) -> bool:
+    """Return whether the user has asked for gossip, and the run has not begun with it."""
+    if not (Request(typed).is_open and method_of(config).chooses_groups):
+        return False
+    path = configuration.run_path(config, n) / run_folder.CONFIG
+    return not path.exists() or run_folder.read_config(path).get("algorithm") == MEAN
+
+
+def lacks_rule(optimizer: OptimizerConfig) -> bool:
+    """Return whether gossip has no rule for a built-in optimizer. `own_recipe.prepare` checks that of a task."""
+    parameters = nn.Linear(1, 1, device="meta").parameters()
+    return optimizer.name != OWN and not has_tested_rule(create_optimizer(optimizer, parameters, lr=1.0))
 
 
 def count_steps(config: TrainConfig, task: Task, n: int) -> int:

@@ -9,6 +9,7 @@ ARG snapshot=0
 ARG torch=torch==2.13.0
 ARG mpi=openmpi
 ARG horovod=1
+ARG packages=
 ARG index=
 ARG extra_index=
 
@@ -18,7 +19,7 @@ COPY mpi_scripts /opt/hvd_gossip/mpi_scripts
 COPY hvd_gossip /opt/hvd_gossip/hvd_gossip
 
 RUN export HVD_GOSSIP_SNAPSHOT="$snapshot" HVD_GOSSIP_TORCH="$torch" HVD_GOSSIP_COMMIT="$commit" && \
-    export HVD_GOSSIP_MPI="$mpi" HVD_GOSSIP_HOROVOD="$horovod" && \
+    export HVD_GOSSIP_MPI="$mpi" HVD_GOSSIP_HOROVOD="$horovod" HVD_GOSSIP_PACKAGES="$packages" && \
     if [ -n "$index" ]; then export PIP_INDEX_URL="$index"; fi && \
     if [ -n "$extra_index" ]; then export PIP_EXTRA_INDEX_URL="$extra_index"; fi && \
     bash /opt/hvd_gossip/containers/install.sh

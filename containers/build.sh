@@ -4,6 +4,7 @@
 #   bash containers/build.sh                          the image hvd_gossip.sif, or the tag hvd_gossip
 #   bash containers/build.sh --output FILE_OR_TAG     under another name
 #   bash containers/build.sh torch=torch==2.9.1 …     with other build arguments:
+#     packages     further requirements for pip, separated by spaces, such as packages="timm transformers"
 #     torch        the requirement that pip installs; the Linux builds on PyPI run with and without GPUs
 #     mpi          openmpi or mpich: the MPI inside the container
 #     horovod      1, or 0 to leave out the centralized baseline
@@ -47,6 +48,8 @@ build_sif() {
     elif [[ $argument == base=[./]* || $argument == base=*.sif ]]; then
       fail "$argument: no such file or folder"
     fi
+    # Apptainer reads the option as a line of CSV, and a requirement may contain commas.
+    [[ $argument != *,* ]] || argument=\"${argument//\"/\"\"}\"
     options+=("--build-arg=$argument")
   done
   cd "$root"

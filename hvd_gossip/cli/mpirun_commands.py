@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 
+import psutil
+
 from hvd_gossip.cli import remote
 from hvd_gossip.cli.ranks import Ranks
 from hvd_gossip.comm.runtime.launcher import forwarded
@@ -56,9 +58,16 @@ def intel_mpi(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         # By default, the layout of a batch job may override -ppn.
         variables.append("I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=0")
     if ranks.cores:
-        variables += ["I_MPI_PIN=1", f"I_MPI_PIN_DOMAIN={ranks.cores}:compact"]
+        # The size of a domain counts hardware threads.
+        variables += ["I_MPI_PIN=1", f"I_MPI_PIN_DOMAIN={ranks.cores * threads_per_core()}:compact"]
     words = ["mpirun", *hosts, *option("-n", ranks.n), *option("-ppn", per_node)]
     return ["env", *variables, *words] if variables else words
+
+
+def threads_per_core() -> int:
+    """Return the number of hardware threads per core of this host, which the other hosts are assumed to share."""
+    threads = psutil.cpu_count() or 1
+    return max(1, threads // (psutil.cpu_count(logical=False) or threads))
 
 
 def cray_pals(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
@@ -66,7 +75,8 @@ def cray_pals(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
     per_node = ranks.per_node or ranks_per_host(ranks)
     hosts = ["--hosts", ",".join(ranks.hosts)] if ranks.hosts else option("--hostfile", ranks.hostfile)
     binding = ["--depth", str(ranks.cores), "--cpu-bind", "depth"] if ranks.cores else []
-    return ["mpirun", *hosts, *option("-n", ranks.n), *option("--ppn", per_node), *binding]
+    # By default, PALS runs a copy of the program, and a copy of Python does not find its virtual environment.
+    return ["mpirun", "--no-transfer", *hosts, *option("-n", ranks.n), *option("--ppn", per_node), *binding]
 
 
 def hosts_with_slots(ranks: Ranks) -> list[str]:

@@ -356,14 +356,15 @@ OWN_LAYOUT = "env I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=0"
         ("HYDRA", PLACED, "mpirun --hostfile hosts -n 8 -ppn 4 -bind-to core:2"),
         ("HYDRA", SURVIVORS, "mpirun --host a:2,b:2 -n 3"),
         ("HYDRA", Ranks(2, gpus=0), "mpirun -n 2 env CUDA_VISIBLE_DEVICES="),
-        (INTEL, PLACED, f"{OWN_LAYOUT} I_MPI_PIN=1 I_MPI_PIN_DOMAIN=2:compact mpirun --hostfile hosts -n 8 -ppn 4"),
+        (INTEL, PLACED, f"{OWN_LAYOUT} I_MPI_PIN=1 I_MPI_PIN_DOMAIN=4:compact mpirun --hostfile hosts -n 8 -ppn 4"),
         (INTEL, SURVIVORS, f"{OWN_LAYOUT} mpirun -hosts a,b -n 3 -ppn 2"),
         (INTEL, Ranks(8, hostfile="hosts"), "mpirun -machinefile hosts -n 8"),
-        (PALS, PLACED, "mpirun --hostfile hosts -n 8 --ppn 4 --depth 2 --cpu-bind depth"),
-        (PALS, SURVIVORS, "mpirun --hosts a,b -n 3 --ppn 2"),
+        (PALS, PLACED, "mpirun --no-transfer --hostfile hosts -n 8 --ppn 4 --depth 2 --cpu-bind depth"),
+        (PALS, SURVIVORS, "mpirun --no-transfer --hosts a,b -n 3 --ppn 2"),
     ],
 )
 def test_each_mpi_gets_its_own_options(monkeypatch, version, ranks, expected):
+    monkeypatch.setattr("psutil.cpu_count", lambda logical=True: 16 if logical else 8)
     monkeypatch.setattr("hvd_gossip.cli.launch.mpirun_version", lambda environment: version)
     words = command_line(["train"], ranks, {})
     assert without_request(words) == f"{expected} hvd-gossip train"

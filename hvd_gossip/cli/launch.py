@@ -34,6 +34,7 @@ __all__ = [
     "hostfile",
     "launcher_of",
     "prepare_srun",
+    "program_words",
     "start",
     "with_hostfile",
 ]
@@ -81,11 +82,7 @@ def command_line(
         >>> command_line(["train", "--graph", "ring"], Ranks(8), {"SLURM_JOB_ID": "7"})
         ['srun', '--mpi=pmix', '--ntasks=8', 'hvd-gossip', 'train', '--graph', 'ring']
     """
-    words = list(program[1:] if program[:1] == ["--"] else program)
-    if not words:
-        raise ValueError(f"The program to launch is missing. Specify {', '.join(RANK_COMMANDS)}, or any other program.")
-    if words[0] in RANK_COMMANDS:
-        words.insert(0, "hvd-gossip")
+    words = program_words(program)
     name = launcher or choose_launcher(environment)
     if goes_on(words) and name == "srun" and launcher is None:
         # Slurm ends a step with the first rank that dies.
@@ -97,6 +94,18 @@ def command_line(
     if words[0] != "hvd-gossip":
         command += horovod_variables(name, environment)
     return [*command, *words]
+
+
+def program_words(program: Sequence[str]) -> list[str]:
+    """Return the command that each rank runs, given the program as the user has written it.
+
+    Raises:
+        ValueError: the program is missing.
+    """
+    words = list(program[1:] if program[:1] == ["--"] else program)
+    if not words:
+        raise ValueError(f"The program to launch is missing. Specify {', '.join(RANK_COMMANDS)}, or any other program.")
+    return ["hvd-gossip", *words] if words[0] in RANK_COMMANDS else words
 
 
 def placement_variables(launcher: str, ranks: Ranks, program: Sequence[str]) -> list[str]:

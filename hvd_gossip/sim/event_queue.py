@@ -1,12 +1,11 @@
-"""Discrete events on virtual time, by SimPy; events are plain values, so that a run can be saved between any two."""
+"""Discrete events on virtual time. Events are plain values, so that a run can be saved between any two."""
 
 from __future__ import annotations
 
+import heapq
+import itertools
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
-
-if TYPE_CHECKING:
-    import simpy
+from typing import Any, TypeAlias
 
 __all__ = ["Event", "EventQueue", "to_seconds", "to_ticks"]
 
@@ -29,6 +28,9 @@ def to_seconds(ticks: int) -> float:
 class EventQueue:
     """Events in the order of their times, and of equal times in the order in which they were scheduled.
 
+    Attributes:
+        now: the time of the latest event, in ticks.
+
     Example:
         >>> queue = EventQueue()
         >>> queue.schedule(to_ticks(2.0), ("late", 0, 0, False)); queue.schedule(to_ticks(0.5), ("early", 0, 0, False))
@@ -37,41 +39,27 @@ class EventQueue:
     """
 
     def __init__(self) -> None:
-        self._start(0)
-
-    def _start(self, now: int) -> None:
-        import simpy
-
-        self._environment = simpy.Environment(initial_time=now)
-        self._pending: dict[simpy.Event, tuple[int, Event]] = {}
-        self._latest: Event
-
-    @property
-    def now(self) -> int:
-        """The time of the latest event, in ticks."""
-        return int(self._environment.now)
+        self.now = 0
+        self._heap: list[tuple[int, int, Event]] = []
+        self._numbers = itertools.count()
 
     def schedule(self, time: int, event: Event) -> None:
         """Let an event happen at a time, in ticks."""
-        timeout = self._environment.timeout(time - self.now)
-        assert timeout.callbacks is not None
-        timeout.callbacks.append(self._occur)
-        self._pending[timeout] = time, event
-
-    def _occur(self, timeout: simpy.Event) -> None:
-        self._latest = self._pending.pop(timeout)[1]
+        assert time >= self.now
+        heapq.heappush(self._heap, (int(time), next(self._numbers), event))
 
     def next(self) -> Event:
         """Go on to the next event, and return it."""
-        self._environment.step()
-        return self._latest
+        self.now, _, event = heapq.heappop(self._heap)
+        return event
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the time and all events to come, in the order in which they were scheduled."""
-        return {"now": self.now, "events": list(self._pending.values())}
+        """Return the time and all events to come, in their order."""
+        return {"now": self.now, "events": [(time, event) for time, _, event in sorted(self._heap)]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
-        self._start(state["now"])
+        self.now = state["now"]
+        self._heap = []
         for time, event in state["events"]:
             self.schedule(time, tuple(event))

@@ -29,7 +29,7 @@ from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_aver
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean, mean_of_packed_rows
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.mixing.volumes import volume
+from hvd_gossip.mixing.volumes import inter_node_degrees, volume
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["ExactMeanMixer", "GroupedMixer", "MatrixMixer", "column_pieces", "mean_of_rows", "real_numbers"]
@@ -103,6 +103,7 @@ class MatrixMixer(Mixer):
         for index, buffer in enumerate(buffers):
             sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self.compression, self._nodes)
             self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
+            self.traffic.inter_node_bytes += round(sent.inter_node_bytes.mean())
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         with self.traffic.timed():
@@ -112,12 +113,14 @@ class MatrixMixer(Mixer):
                 traffic = Traffic()
                 traffic.count_allreduce(buffer[0], self.size)
                 self._add(traffic.bytes, traffic.messages)
+                self.traffic.allreduce_bytes += traffic.allreduce_bytes
 
     def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
         with self.traffic.timed():
             means = mean_of_packed_rows(packed)
         traffic = Traffic()
-        count_packed_mean(traffic, packed, self.size)
+        count_packed_mean(traffic, packed, self.size, self._nodes)
+        self.traffic.inter_node_bytes += traffic.inter_node_bytes
         self._add(traffic.bytes, traffic.messages, traffic.neighbors * self.size)
         return Work(packed.vectors, means)
 
@@ -197,6 +200,7 @@ class MatrixMixer(Mixer):
         assert self._topology is not None
         degrees = self._topology.degrees()[1]
         self._add(sum(sizes) * degrees, sum(size > 0 for size in sizes) * degrees, int(degrees.sum()))
+        self.traffic.inter_node_bytes += round(sum(sizes) * inter_node_degrees(self._topology, self._nodes).mean())
 
     def _add(self, size: int | np.ndarray, messages: int | np.ndarray, neighbors: int = 0) -> None:
         """Add what each replica sent, and to how many neighbors all together."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import pairwise
@@ -23,7 +24,16 @@ from hvd_gossip.mixing.kernels.segments import ALL_BLOCKS, PIECE_BLOCKS
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Leftovers", "Packed", "Place", "Stage", "count_packed_mean", "mean_of_packed_rows", "stages"]
+__all__ = [
+    "Leftovers",
+    "Packed",
+    "Place",
+    "Stage",
+    "count_packed_mean",
+    "inter_node_share",
+    "mean_of_packed_rows",
+    "stages",
+]
 
 MAX_GROUP = 32
 Leftovers: TypeAlias = dict[tuple[int, ...], Tensor]
@@ -174,11 +184,39 @@ def count_peers(size: int, nodes: Nodes) -> int:
     return sum(len(stage.groups[0]) - 1 for stage in stages(size, nodes))
 
 
-def count_packed_mean(traffic: Traffic, packed: Packed, size: int) -> None:
-    """Add what a replica sends for such a mean."""
+@lru_cache(maxsize=16)
+def inter_node_share(size: int, first_groups: Nodes, nodes: Nodes) -> float:
+    """Return the fraction of a mean's bytes that leave their node. Only the first stage has peers within a node.
+
+    Args:
+        size: the number of replicas.
+        first_groups: the nodes that were given to `stages`.
+        nodes: the node of each replica, or nothing if each replica counts as a node.
+
+    Example:
+        >>> nodes = (0, 0, 0, 1, 1, 1)
+        >>> round(inter_node_share(6, nodes, nodes), 3), round(inter_node_share(6, (), nodes), 3)
+        (0.2, 0.6)
+    """
+    if len(set(nodes)) == 1 or size == 1:
+        return 0.0
+    if not nodes:
+        return 1.0
+    within = 0.0
+    for group in stages(size, first_groups)[0].groups:
+        counts = Counter(nodes[replica] for replica in group).values()
+        within += sum(count * (count - 1) for count in counts) / len(group)
+    return 1 - within / (size - 1)
+
+
+def count_packed_mean(traffic: Traffic, packed: Packed, size: int, nodes: Nodes = ()) -> None:
+    """Add what a replica sends for such a mean, given the node of each replica."""
+    share = inter_node_share(size, tuple(packed.nodes), nodes)
     peers = count_peers(size, tuple(packed.nodes))
     for buffer in packed.vectors:
-        traffic.bytes += 2 * (size - 1) * buffer.shape[-1] // size
+        sent = 2 * (size - 1) * buffer.shape[-1] // size
+        traffic.bytes += sent
+        traffic.inter_node_bytes += round(share * sent)
         traffic.messages += 2 * peers
     if packed.is_equal_on_node:
         traffic.neighbors += peers

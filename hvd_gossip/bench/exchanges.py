@@ -1,10 +1,9 @@
-"""The exchanges that are measured beside each other: gossip, allreduce, and loops of bare MPI calls as lower bounds."""
+"""The exchanges that are measured beside each other: gossip, and the allreduce of MPI, Horovod and Gloo."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -18,12 +17,11 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.comm.transport.allreduce import mean_
-from hvd_gossip.comm.transport.base import CHUNK_BYTES, EAGER_BYTES, chunk_bytes
+from hvd_gossip.comm.transport.base import EAGER_BYTES, chunk_bytes
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
-from hvd_gossip.comm.transport.shared_memory import SharedBuffers
-from hvd_gossip.graphs import Row, Topology, ring, schedule
+from hvd_gossip.graphs import Topology, schedule
 from hvd_gossip.graphs.families.group_cycle import CYCLE_LENGTHS, GroupCycle
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
@@ -48,12 +46,7 @@ def exchanges(
         paths: names of `PATHS`.
         compressions: names among `hvd_gossip.bench.options.COMPRESSIONS`.
     """
-    yield memory_copy(shapes)
-    if "shared" in paths and world.node.Get_size() == world.size > 1:
-        yield Candidate("ring, shared, plain loop", shared_ring(world, ones(shapes)))
-    if "messages" in paths:
-        yield Candidate("ring, messages, plain loop", message_ring(world, ones(shapes)))
-    yield Candidate("MPI allreduce", allreduce(world, ones(shapes)))
+    yield allreduce(world, shapes)
     if world.latency and chunk_bytes(world) <= EAGER_BYTES:
         yield from global_averages(world, shapes)
         yield from group_averages(world, shapes, paths)
@@ -66,16 +59,9 @@ def exchanges(
             yield whole_vectors(world, shapes, graph, topology)
 
 
-def memory_copy(shapes: Sequence[torch.Size]) -> Candidate:
-    """Return a plain copy of the buffer, the time of reading and writing it once."""
-    source, target = ones(shapes), ones(shapes)
-    return Candidate("memory copy", lambda: target.copy_(source))
-
-
 def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Candidate]:
-    """Yield the means of all ranks that compete over TCP: Gloo's, ours, and that of a group of all."""
-    buffer, group = ones(shapes), NeighborMixer(world, schedule("complete", 1), groups=[world.size])
-    group.set_round(0, 0)
+    """Yield the means of all ranks that compete over TCP: Gloo's and ours."""
+    buffer = ones(shapes)
 
     def gloo() -> None:
         torch.distributed.all_reduce(buffer)
@@ -84,7 +70,6 @@ def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Cand
     if start_gloo(world):
         yield Candidate("Gloo allreduce", gloo)
     yield Candidate("our global average", lambda: mean_(world, buffer))
-    yield Candidate("our average of one group", lambda: group.mix([buffer]), free=group.free)
 
 
 def group_averages(world: World, shapes: Sequence[torch.Size], paths: Sequence[str]) -> Iterator[Candidate]:
@@ -177,72 +162,12 @@ def ones(shapes: Sequence[torch.Size]) -> Tensor:
     return torch.ones(sum(shape.numel() for shape in shapes))
 
 
-def allreduce(world: World, buffer: Tensor) -> Callable[[], None]:
-    """Return a function that replaces a float32 vector by its mean over all ranks, by one call of MPI."""
+def allreduce(world: World, shapes: Sequence[torch.Size]) -> Candidate:
+    """Return the mean over all ranks by one call of MPI."""
+    buffer = ones(shapes)
 
     def run() -> None:
         world.comm.Allreduce(MPI.IN_PLACE, buffer.numpy())
         buffer.div_(world.size)
 
-    return run
-
-
-def message_ring(world: World, buffer: Tensor) -> Callable[[], None]:
-    """Return a function that averages a float32 vector over a ring, by the neighborhood collective alone."""
-    topology = ring(world.size)
-    row, comm = topology.row(world.rank), DistGraphs(world)[topology]
-    degree, chunks = len(row.sources), buffer.split(CHUNK_BYTES // 4)
-    # Two buffers, so that a chunk can arrive while the one before it is averaged.
-    received = [torch.empty(degree * len(chunks[0])) for _ in range(2)]
-
-    def start(index: int) -> tuple[Any, Tensor]:
-        chunk, space = chunks[index], received[index % 2][: degree * len(chunks[index])]
-        return comm.Ineighbor_allgather(chunk.numpy(), space.numpy()), space.view(degree, -1)
-
-    def run() -> None:
-        pending = start(0)
-        for index, chunk in enumerate(chunks):
-            request, parts = pending
-            if index + 1 < len(chunks):
-                pending = start(index + 1)
-            request.Wait()
-            average_into(chunk, chunk, row, list(parts))
-
-    return run
-
-
-def shared_ring(world: World, buffer: Tensor) -> Callable[[], None]:
-    """Return a function that averages a float32 vector over a ring in shared memory, with one barrier."""
-    row = ring(world.size).row(world.rank)
-    buffers = SharedBuffers(world, world.node, [(torch.float32, len(buffer))] * 2)
-    for vector in buffers.own.vectors:
-        vector.copy_(buffer)
-    ranks = (world.rank, *row.sources.tolist())
-    chunks = {
-        (rank, side): buffers.segments[rank].vectors[side].split(CHUNK_BYTES // 4) for rank in ranks for side in (0, 1)
-    }
-    fronts = itertools.cycle((0, 1))
-
-    def run() -> None:
-        front = next(fronts)
-        world.node.Barrier()
-        for index, out in enumerate(chunks[world.rank, 1 - front]):
-            parts = [chunks[source, front][index] for source in row.sources.tolist()]
-            average_into(out, chunks[world.rank, front][index], row, parts)
-
-    return run
-
-
-def average_into(out: Tensor, own: Tensor, row: Row, parts: Sequence[Tensor]) -> None:
-    """Write the average of a row of W into `out`, by one kernel for each neighbor.
-
-    Args:
-        out: float32 vector that receives the average; it may be `own`.
-        own: this rank's vector.
-        row: the weights of this rank.
-        parts: the vectors of the sources, in the order of the row.
-    """
-    weight, mean = row.self_weight, own
-    for part, part_weight in zip(parts, row.source_weights.tolist(), strict=True):
-        weight += part_weight
-        mean = torch.lerp(mean, part, part_weight / weight, out=out)
+    return Candidate("MPI allreduce", run)

@@ -96,9 +96,7 @@ def test_bench_measures_what_was_asked_for(cli, tmp_path):
         candidates = {candidate["name"]: candidate for candidate in result["candidates"]}
         assert all(len(candidate["seconds"]) >= 5 for candidate in candidates.values())
         if result["bytes"]:
-            assert {"memory copy", "MPI allreduce", "ring, shared, plain loop", "gossip ring, shared"} <= set(
-                candidates
-            )
+            assert {"MPI allreduce", "gossip ring, shared"} <= set(candidates)
             sent = candidates["gossip ring, messages"]["sent_bytes"]
             assert sent == pytest.approx(result["bytes"], rel=0.02)  # each parameter begins at a multiple of 64 bytes
             assert candidates["gossip ring, messages, bf16"]["sent_bytes"] == sent / 2

@@ -192,20 +192,9 @@ def parse_size(text: str) -> int:
 
 
 def resnet50_shapes() -> list[torch.Size]:
-    """Return the shapes of the 161 parameter tensors of ResNet-50 for 1,000 classes, 25,557,032 numbers in all.
-
-    Source: He et al., Deep Residual Learning for Image Recognition (2015), arXiv:1512.03385.
-    """
-    shapes: list[tuple[int, ...]] = [(64, 3, 7, 7), (64,), (64,)]
-    width = 64
-    for planes, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
-        for block in range(blocks):
-            for outputs, inputs, kernel in ((planes, width, 1), (planes, planes, 3), (4 * planes, planes, 1)):
-                shapes += [(outputs, inputs, kernel, kernel), (outputs,), (outputs,)]
-            if block == 0:
-                shapes += [(4 * planes, width, 1, 1), (4 * planes,), (4 * planes,)]
-            width = 4 * planes
-    return [torch.Size(shape) for shape in [*shapes, (1000, 2048), (1000,)]]
+    """Return the shapes of the 161 parameter tensors of ResNet-50 for 1,000 classes, 25,557,032 numbers in all."""
+    with torch.device("meta"):
+        return [parameter.shape for parameter in IMAGE_MODELS["resnet50"]((3, 224, 224), 1000).parameters()]
 
 
 SHAPES = {"resnet50": resnet50_shapes}

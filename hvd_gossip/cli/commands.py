@@ -18,7 +18,7 @@ from hvd_gossip.dbench import papers
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils import allocator, plotting
 from hvd_gossip.utils.options import to_dataclass
-from hvd_gossip.utils.terminal import is_terminal
+from hvd_gossip.utils.terminal import is_terminal, printable, shell_path
 
 __all__ = ["COMMANDS", "SINGLE_PROCESS_COMMANDS", "is_first_rank"]
 
@@ -28,24 +28,34 @@ def is_first_rank() -> bool:
     return (launcher.read_variable(launcher.RANK) or ("", 0))[1] == 0
 
 
-def import_training() -> None:
-    """Import PyTorch and the trainer, whose many objects the garbage collector would search in vain for seconds."""
+@contextmanager
+def large_imports() -> Iterator[None]:
+    """Keep the garbage collector off the many objects of PyTorch, which it would search in vain for seconds."""
     if "torch" in sys.modules or not gc.isenabled():
+        yield
         return
     gc.disable()
     try:
-        import torch
-
-        import hvd_gossip.train.run  # noqa: F401
-
-        # The first optimizer imports PyTorch's compiler.
-        torch.optim.SGD([torch.zeros(1)], lr=1)
+        yield
     finally:
         gc.freeze()
         gc.enable()
         if sys.modules.get("triton"):
             # Triton, which PyTorch's builds for GPUs import, would list its frozen objects as leaks at the end.
             atexit.register(gc.unfreeze)
+
+
+def import_training() -> None:
+    """Import PyTorch and the trainer."""
+    if "torch" in sys.modules:
+        return
+    with large_imports():
+        import torch
+
+        import hvd_gossip.train.run  # noqa: F401
+
+        # The first optimizer imports PyTorch's compiler.
+        torch.optim.SGD([torch.zeros(1)], lr=1)
 
 
 def train(arguments: Any) -> None:
@@ -62,8 +72,8 @@ def train(arguments: Any) -> None:
 
 def print_run_folder(folder: Path) -> None:
     """Print where a run is, and the commands that show its results."""
-    name = shlex.quote(str(folder))
-    print(f"run folder: {folder}")
+    name = shell_path(folder)
+    print(printable(f"run folder: {folder}"))
     print(f"report: hvd-gossip report {name} --out report")
     print(f"curves: tensorboard --logdir {name}")
 
@@ -127,7 +137,7 @@ def graph(arguments: Any) -> None:
     check_plot(arguments.plot)
     schedules, warnings = graph_tables.build_schedules(arguments.graphs, arguments.n, arguments.seed, arguments.weights)
     for message in warnings:
-        print(f"hvd-gossip: warning: {message}", file=sys.stderr)
+        print(printable(f"hvd-gossip: warning: {message}"), file=sys.stderr)
     options = (arguments.round, arguments.epoch, arguments.epsilon, arguments.parameters, arguments.bytes_per_parameter)
     descriptions = [describe(schedule, *options) for schedule in schedules]
     if arguments.json:
@@ -136,7 +146,7 @@ def graph(arguments: Any) -> None:
         print_table(graph_tables.description_table(descriptions))
     if arguments.plot:
         path = graph_tables.plot_graphs(schedules, descriptions, arguments.round, arguments.epoch, Path(arguments.plot))
-        print(f"plot: {path}", file=sys.stderr if arguments.json else sys.stdout)
+        print(printable(f"plot: {path}"), file=sys.stderr if arguments.json else sys.stdout)
 
 
 def recommend(arguments: Any) -> None:
@@ -156,7 +166,7 @@ def dbench(arguments: Any) -> None:
             raise ValueError("--copy runs nothing, so it cannot be combined with other options.")
         target = Path(arguments.copy).expanduser()
         papers.copy(path, target)
-        print(f"edit the copy, then run: hvd-gossip dbench {shlex.quote(str(target))}")
+        print(f"edit the copy, then run: hvd-gossip dbench {shell_path(target)}")
         return
     from hvd_gossip.dbench import execute, experiment_file
     from hvd_gossip.dbench.experiment import select_scales
@@ -169,9 +179,9 @@ def dbench(arguments: Any) -> None:
         return
     failed = execute.run(experiment, lambda text: print(text, flush=True))
     folder = Path(experiment.folder).expanduser()
-    print(f"experiment folder: {folder}")
+    print(printable(f"experiment folder: {folder}"))
     if not experiment.tune_only:
-        print(f"report: hvd-gossip report {shlex.quote(str(folder))} --out report")
+        print(f"report: hvd-gossip report {shell_path(folder)} --out report")
     if failed:
         runs = plotting.counted(len(failed), "run")
         print(f"hvd-gossip: {runs} failed. Run the same command again to retry.", file=sys.stderr)
@@ -194,7 +204,7 @@ def report(arguments: Any) -> None:
     if not any(Path(folder).exists() for folder in arguments.runs):
         # The imports below take seconds.
         raise ValueError(f"there is no folder {' or '.join(arguments.runs)}. Check the path and the working directory.")
-    with status("reading the runs"):
+    with status("reading the runs"), large_imports():
         from hvd_gossip.dbench import compare, modelled_time, runs
         from hvd_gossip.dbench.report import groups, page, terminal
         from hvd_gossip.train import extension
@@ -214,15 +224,15 @@ def report(arguments: Any) -> None:
     if not data or all(len(group.runs) == 1 for group in data.groups):
         print_table(compare.table(found))
     for text in data.missing if data else missing + notes + runs.data_differences(found):
-        print(f"hvd-gossip: {text}", file=sys.stderr)
+        print(printable(f"hvd-gossip: {text}"), file=sys.stderr)
     if data and arguments.out:
         with status("writing the page") as progress:
             path = page.write(data, Path(arguments.out), arguments.format, progress)
-        print(f"report: {path}")
+        print(printable(f"report: {path}"))
     if arguments.plot:
         with status("drawing the curves"):
             path = compare.draw(found, Path(arguments.plot))
-        print(f"curves: {path}")
+        print(printable(f"curves: {path}"))
 
 
 @contextmanager

@@ -15,15 +15,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from jsonargparse import ArgumentError
-
 import hvd_gossip
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS, is_first_rank
-from hvd_gossip.cli.parsers import config_first, make_parser, read_group_files
-from hvd_gossip.cli.usage_errors import check_arguments, check_command, repeated_options
+from hvd_gossip.cli.parsers import SUBCOMMANDS, config_first, make_parser
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
-from hvd_gossip.utils.options import load_argument, plain
-from hvd_gossip.utils.spec_string import split_names
+from hvd_gossip.utils.options import Parser, load_argument, plain
+from hvd_gossip.utils.spec_string import check_choice, split_names
+from hvd_gossip.utils.terminal import printable
 
 __all__ = ["main"]
 
@@ -109,34 +107,47 @@ def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
     argv = list(sys.argv[1:] if argv is None else argv)
     try:
         check_command(argv)
-        parser, words = make_parser(argv[0]), config_first(read_group_files(argv))
-        try:
-            with contextlib.nullcontext() if is_first_rank() else contextlib.redirect_stdout(io.StringIO()):
-                arguments = parser.parse_args(words)
-        except (ArgumentError, OverflowError):
-            check_arguments(words[0], words[1:])
-            raise
+        parser = make_parser(argv[0])
+        with contextlib.nullcontext() if is_first_rank() else contextlib.redirect_stdout(io.StringIO()):
+            arguments = parser.parse_args(config_first(argv))
         options = plain(parser.instantiate(arguments)[arguments.command])
-        settle_repetitions(options, repeated_options(parser.commands[arguments.command], words[1:]))
+        settle_repetitions(options, parser.commands[arguments.command], argv)
         return arguments.command, options
-    except (ArgumentError, TypeError, ValueError, OSError) as error:
+    except (ValueError, OSError) as error:
         exit_with_error(str(error))
 
 
-def settle_repetitions(options: Any, repeated: dict[str, list[str]]) -> None:
+def check_command(words: list[str]) -> None:
+    """Check that a command line begins with a subcommand, or asks for help or the version."""
+    expected = f"Expected a command, one of {', '.join(SUBCOMMANDS)}. See hvd-gossip --help."
+    if not words:
+        raise ValueError(expected)
+    if not words[0].startswith("-"):
+        check_choice("command", words[0], SUBCOMMANDS)
+    elif words[0] not in ("-h", "--help", "--version"):
+        raise ValueError(f"The command must come before {words[0]}. {expected}")
+
+
+def settle_repetitions(options: Any, parser: Parser, argv: list[str]) -> None:
     """Join all values of --data.test, so that no test data is trained on, and warn of other values that are dropped."""
-    for name, texts in repeated.items():
+    for name in parser.types:
+        texts = [text for given, text in parser.given if given == name]
+        if len(set(texts)) < 2:
+            continue
         if name == "data.test" and options.data.test:
             values = [load_argument(text) if text.startswith("[") else text for text in texts[:-1] if text != "null"]
-            options.data.test = [part for value in (*values, options.data.test) for part in split_names(value)]
-        elif is_first_rank():
+            names = [part for value in (*values, options.data.test) for part in split_names(value)]
+            options.data.test = list(dict.fromkeys(names))
+        elif is_first_rank() and not any(word.startswith(f"--{name}+") for word in argv):
             warnings.warn(f"The option {name} is given {len(texts)} times. Only {texts[-1]} is used.", stacklevel=1)
 
 
 def format_warning(message: Warning | str, category: type[Warning], filename: str, *rest: Any, **more: Any) -> str:
     """Format a warning of this package as one line without source code; others as Python does."""
     is_own = Path(filename).is_relative_to(Path(hvd_gossip.__file__).parent)
-    return f"hvd-gossip: {message}\n" if is_own else FORMAT_WARNING(message, category, filename, *rest, **more)
+    return (
+        printable(f"hvd-gossip: {message}\n") if is_own else FORMAT_WARNING(message, category, filename, *rest, **more)
+    )
 
 
 def exit_with_error(message: str, all_ranks: bool = True) -> NoReturn:
@@ -148,7 +159,7 @@ def exit_with_error(message: str, all_ranks: bool = True) -> NoReturn:
     """
     if is_first_rank():
         line = " ".join(part.strip() for part in message.splitlines())
-        print(f"hvd-gossip: error: {line}", file=sys.stderr, flush=True)
+        print(f"hvd-gossip: error: {printable(line)}", file=sys.stderr, flush=True)
     if all_ranks and is_split_job():
         # The first error status ends the job, and no rank can wait for another here: rank 0 alone reports the error.
         sys.exit(2 if is_first_rank() else 0)
@@ -177,7 +188,7 @@ def end_job_with_error(message: str) -> NoReturn:
 
     has_others = world.started() and job.comm().Get_size() > 1
     rank = f" (on rank {world.current().rank})" if has_others else ""
-    print(f"hvd-gossip: error: {message}{rank}", file=sys.stderr, flush=True)
+    print(f"hvd-gossip: error: {printable(message)}{rank}", file=sys.stderr, flush=True)
     if has_others:
         shutdown.abort(2)
     sys.exit(2)

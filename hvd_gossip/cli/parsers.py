@@ -6,11 +6,9 @@ Help must appear at once, so this module imports neither torch nor MPI, and the 
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 from jsonargparse import ActionConfigFile, set_parsing_settings
@@ -23,11 +21,11 @@ from hvd_gossip.dbench import papers
 from hvd_gossip.migrations.runs import current_options
 from hvd_gossip.migrations.spellings import current_option
 from hvd_gossip.train.options import ClockConfig, TrainConfig
-from hvd_gossip.utils.options import Option, Parser, option_types, parse_values
+from hvd_gossip.utils.limits import Replicas
+from hvd_gossip.utils.options import Parser, option_types
 from hvd_gossip.utils.plotting import FORMATS
-from hvd_gossip.utils.yaml_files import parse_mapping, read_mapping
 
-__all__ = ["SUBCOMMANDS", "config_first", "make_parser", "read_group_files"]
+__all__ = ["SUBCOMMANDS", "config_first", "make_parser"]
 
 
 def make_parser(command: str | None = None) -> Parser:
@@ -48,8 +46,7 @@ def make_parser(command: str | None = None) -> Parser:
     )
     subcommands = parser.add_subcommands(required=True, dest="command")
     for name, (build, text) in SUBCOMMANDS.items():
-        is_parsed = command in (None, name)
-        parser.commands[name] = build() if is_parsed else Parser()
+        parser.commands[name] = build() if command in (None, name) else Parser()
         subcommands.add_subcommand(name, parser.commands[name], help=text)
     return parser
 
@@ -60,7 +57,7 @@ def train_parser() -> Parser:
         description="Train a model on all ranks of an MPI job, for example: mpirun -n 4 hvd-gossip train --graph "
         "ring. Command-line options override those in the --config file.",
     )
-    add_config_option(parser, "train", TrainConfig)
+    add_config_option(parser)
     parser.add_dataclass(TrainConfig)
     return parser
 
@@ -77,23 +74,19 @@ def launch_parser() -> Parser:
         "--n",
         "-np",
         "--num-proc",
-        type=PositiveInt | None,
-        default=None,
+        type=Replicas | None,
         help="number of ranks (default: all slots); an elastic job waits for so many slots before it starts",
     )
-    parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="number of ranks per node")
-    parser.add_option("--cores_per_rank", type=PositiveInt | None, default=None, help="number of cores per rank")
+    parser.add_option("--ranks_per_node", type=Replicas | None, help="number of ranks per node")
+    parser.add_option("--cores_per_rank", type=PositiveInt | None, help="number of cores per rank")
     parser.add_option(
         "--gpus_per_rank",
         type=NonNegativeInt | None,
-        default=None,
         help="number of GPUs per rank; a rank sees all GPUs of its node "
         "(with jsrun, only if --ranks_per_node divides n). mpirun assigns no GPUs, so the job only checks their number",
     )
-    parser.add_option("--launcher", choices=tuple(LAUNCHERS), default=None, help="override the detected launcher")
-    parser.add_option(
-        "--hostfile", type=str | None, default=None, help="host file for mpirun, with lines such as host1 slots=4"
-    )
+    parser.add_option("--launcher", choices=tuple(LAUNCHERS), help="override the detected launcher")
+    parser.add_option("--hostfile", type=str | None, help="host file for mpirun, with lines such as host1 slots=4")
     parser.add_option(
         "--max_restarts",
         type=NonNegativeInt,
@@ -115,12 +108,12 @@ def add_elastic_options(parser: Parser) -> None:
 
     def add(*flags: str, kind: Any, text: str) -> None:
         spellings = [*flags, flags[0][:2] + flags[0][2:].replace("-", "_")]
-        parser.add_option(*spellings, type=kind | None, default=None, help=text)
+        parser.add_option(*spellings, type=kind | None, help=text)
 
-    add("--min-np", "--min-num-proc", kind=PositiveInt, text="elastic: with fewer slots, the job waits (default: -n)")
-    add("--max-np", "--max-num-proc", kind=PositiveInt, text="elastic: largest number of ranks (default: all slots)")
+    add("--min-np", "--min-num-proc", kind=Replicas, text="elastic: with fewer slots, the job waits (default: -n)")
+    add("--max-np", "--max-num-proc", kind=Replicas, text="elastic: largest number of ranks (default: all slots)")
     add("--host-discovery-script", kind=str, text="elastic: command that prints a line HOST:SLOTS for each usable host")
-    add("--slots-per-host", "--slots", kind=PositiveInt, text="elastic: slots of a host that is listed without them")
+    add("--slots-per-host", "--slots", kind=Replicas, text="elastic: slots of a host that is listed without them")
     add("--reset-limit", kind=NonNegativeInt, text="elastic: largest number of restarts (default: no limit)")
     add("--elastic-timeout", kind=PositiveFloat, text="elastic: seconds to wait for enough slots (default: 600)")
     add("--commit-folder", kind=str, text="elastic: shared folder that also keeps the last commit, and resumes from it")
@@ -129,7 +122,6 @@ def add_elastic_options(parser: Parser) -> None:
         "--blacklist_cooldown_range",
         type=PositiveFloat,
         nargs=2,
-        default=None,
         metavar="SECONDS",
         help="elastic: least and most seconds after which a failed host is used again (default: never)",
     )
@@ -143,8 +135,8 @@ def simulate_parser() -> Parser:
         "communication times. Here overlap affects these times, and lets gossip delay averages if the "
         "clock has several nodes. group_size must be a number.",
     )
-    add_config_option(parser, "train", TrainConfig)
-    parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of replicas (required)")
+    add_config_option(parser)
+    parser.add_option("-n", "--n", type=Replicas | None, help="number of replicas (required)")
     parser.add_dataclass(TrainConfig)
     return parser
 
@@ -156,9 +148,9 @@ def export_parser() -> Parser:
         "process. It runs the task to recompute BatchNorm statistics and the score, as the end of a run does.",
     )
     parser.add_option("run", type=str, help="run folder")
-    parser.add_option("--out", type=str | None, default=None, help="file to write (default: in the run folder)")
-    parser.add_option("--task", type=str | None, default=None, help="the run's task file, if it has moved")
-    parser.add_option("--data.folder", type=str | None, default=None, help="the run's data folder, if it has moved")
+    parser.add_option("--out", type=str | None, help="file to write (default: in the run folder)")
+    parser.add_option("--task", type=str | None, help="the run's task file, if it has moved")
+    parser.add_option("--data.folder", type=str | None, help="the run's data folder, if it has moved")
     return parser
 
 
@@ -175,14 +167,13 @@ def graph_parser() -> Parser:
         "edge list with one SOURCE DESTINATION [WEIGHT] per line; its edges are two-way unless directed=true.",
     )
     parser.add_option("graphs", nargs="+", type=str, help="graphs to show, for example ring torus base_k:k=2")
-    parser.add_option("--round", type=NonNegativeInt | None, default=None, help="measure only this round's graph")
+    parser.add_option("--round", type=NonNegativeInt | None, help="measure only this round's graph")
     parser.add_option("--epoch", type=NonNegativeInt, default=0, help="epoch, for graphs that depend on it")
     parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
-    parser.add_option("--weights", type=str | None, default=None, help=f"mixing weight rule: {', '.join(RULES)}")
+    parser.add_option("--weights", type=str | None, help=f"mixing weight rule: {', '.join(RULES)}")
     parser.add_option(
         "--plot",
         type=str | None,
-        default=None,
         help="save a drawing of the graph to this file; for several graphs, plot how fast they reach consensus",
     )
     add_graph_options(parser)
@@ -205,17 +196,15 @@ def recommend_parser() -> Parser:
     parser.add_option(
         "--runs",
         type=str | None,
-        default=None,
         help="a run folder that provides defaults for the compute time, model size and number of replicas, or the "
         "folder of an experiment with several implementations",
     )
     add_target_option(parser)
-    parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="replicas per node (default: 1)")
-    parser.add_option("--slowdown", type=PositiveFloat | None, default=None, help="slowdown factor of one straggler")
+    parser.add_option("--ranks_per_node", type=PositiveInt | None, help="replicas per node (default: 1)")
+    parser.add_option("--slowdown", type=PositiveFloat | None, help="slowdown factor of one straggler")
     parser.add_option(
         "--compute",
         type=NonNegativeFloat | None,
-        default=None,
         help="compute time per step in seconds, which communication can overlap with (default: 0)",
     )
     parser.add_option(
@@ -237,7 +226,7 @@ def recommend_parser() -> Parser:
         "inter_node:latency=1.5e-6,bandwidth=25e9; can be passed once for each link",
     )
     parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
-    parser.add_option("--plot", type=str | None, default=None, help="write a bar chart of the times to this file")
+    parser.add_option("--plot", type=str | None, help="write a bar chart of the times to this file")
     add_graph_options(parser, parameters=None)
     return parser
 
@@ -245,7 +234,7 @@ def recommend_parser() -> Parser:
 def add_graph_options(parser: Parser, parameters: float | None = 25.6e6) -> None:
     """Add the options that `graph` and `recommend` share."""
     parser.add_option("--json", action="store_true", help="print JSON instead of a table")
-    parser.add_option("-n", "--n", type=int | None, default=None, help="number of replicas (required)")
+    parser.add_option("-n", "--n", type=int | None, help="number of replicas (required)")
     parser.add_option(
         "--parameters",
         type=PositiveFloat if parameters else PositiveFloat | None,
@@ -277,12 +266,9 @@ def dbench_parser() -> Parser:
         "--scales",
         nargs="+",
         action="extend",
-        default=None,
         help="run only these scales of the experiment, for example 12 24; a later call can run others (default: all)",
     )
-    parser.add_option(
-        "--copy", type=str | None, default=None, help="copy the experiment to this new file for editing, and exit"
-    )
+    parser.add_option("--copy", type=str | None, help="copy the experiment to this new file for editing, and exit")
     parser.add_option(
         "--dry_run",
         action="store_true",
@@ -299,11 +285,10 @@ def report_parser() -> Parser:
         "machine they describe, without retraining.",
     )
     parser.add_option("runs", nargs="+", type=str, help="run folders, or the folder of an experiment")
-    parser.add_option("--plot", type=str, default=None, help="plot the learning curves to this PNG, SVG or PDF file")
+    parser.add_option("--plot", type=str, help="plot the learning curves to this PNG, SVG or PDF file")
     parser.add_option(
         "--out",
         type=str,
-        default=None,
         help="write report.html to this folder, with tables and plots by implementation, scale and seed, which are "
         "also saved as CSV, LaTeX and PNG files",
     )
@@ -311,28 +296,23 @@ def report_parser() -> Parser:
     parser.add_option(
         "--baseline",
         type=str,
-        default=None,
         help="name of the implementation that the others are compared with (default: the first allreduce, or else the "
         "first implementation)",
     )
     parser.add_option(
         "--extension",
         type=str,
-        default=None,
         help="execute this FILE.py with your own algorithms and graphs, to model their times and spectral gaps",
     )
     add_target_option(parser)
     parser.add_option(
         "--margin",
         type=PositiveFloat | None,
-        default=None,
         help="largest difference from the baseline that is considered negligible (default: 0.5 percentage points, or "
         "1 percent for other metrics)",
     )
     for name, hint in option_types(ClockConfig).items():
-        parser.add_option(
-            f"--clock.{name}", type=hint | None, default=None, help="see simulate (default: the run's value)"
-        )
+        parser.add_option(f"--clock.{name}", type=hint | None, help="see simulate (default: the run's value)")
     return parser
 
 
@@ -341,7 +321,6 @@ def add_target_option(parser: Parser) -> None:
     parser.add_option(
         "--target",
         type=float | None,
-        default=None,
         help="target value of the metric, such as 0.86 (default: the task's target or, if no implementation reaches "
         "it, a value close to the baseline's best)",
     )
@@ -353,7 +332,7 @@ def bench_parser() -> Parser:
         description="Benchmark communication and training steps on all ranks of an MPI job, for example: mpirun -n 4 "
         "hvd-gossip bench. The methods take turns, so background load affects all of them equally.",
     )
-    add_config_option(parser, "bench", BenchConfig)
+    add_config_option(parser)
     parser.add_dataclass(BenchConfig)
     return parser
 
@@ -373,11 +352,9 @@ def doctor_parser() -> Parser:
     return parser
 
 
-def add_config_option(parser: Parser, command: str, kind: type) -> None:
-    """Add the option that reads other options, those of the dataclass `kind`, from a YAML file."""
-    action = parser.add_option("--config", action=ConfigFile, help="YAML file with any of the options below")
-    action.command, action.kind = command, kind
-    parser.options["print_config"] = Option(["--print_config"], nargs="?")  # comes with --config
+def add_config_option(parser: Parser) -> None:
+    """Add the option that reads other options from a YAML file."""
+    parser.add_option("--config", action=ConfigFile, help="YAML file with any of the options below")
 
 
 def config_first(argv: Sequence[str]) -> list[str]:
@@ -397,55 +374,14 @@ def config_first(argv: Sequence[str]) -> list[str]:
     return [argv[0], *files, *others]
 
 
-def read_group_files(argv: Sequence[str]) -> list[str]:
-    """Return the arguments with the options in each file of a group, as of `--lr FILE`, in place of its name.
-
-    The parser would take the name for that of a class.
-
-    Raises:
-        ValueError: a file cannot be read, or its options do not fit.
-    """
-    if argv[0] not in ("train", "simulate"):
-        return list(argv)
-    flags = {f"--{name.partition('.')[0]}" for name in option_types(TrainConfig) if "." in name}
-    words = [part for word in argv for part in (word.split("=", 1) if word.partition("=")[0] in flags else [word])]
-    for index, (flag, word) in enumerate(pairwise(words), start=1):
-        if flag in flags and not word.startswith("{") and Path(word).is_file():
-            content = {flag.removeprefix("--"): read_mapping(Path(word))}
-            try:
-                options = parse_values(TrainConfig, content)
-            except ValueError as error:
-                raise ValueError(f"{word}: {error}") from error
-            words[index] = json.dumps({name.partition(".")[2]: v for name, v in options.items()}, ensure_ascii=False)
-    return words
-
-
 class ConfigFile(ActionConfigFile):
-    """An option that reads others from a YAML file.
-
-    Attributes:
-        command: whose options they are.
-        kind: the dataclass of the other options.
-    """
-
-    command: str
-    kind: type
+    """An option that reads others from a YAML file, which may be the config.yaml of a stored run."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
-        """Check the options in the file, and set those that it gives."""
-        is_text = values.startswith("{") and values.endswith("}")
-        source = "--config" if is_text else Path(values)
-        content = parse_mapping(values, source) if is_text else read_mapping(Path(values))
-        try:
-            if self.command in ("train", "simulate"):
-                # The file may be the config.yaml of a stored run.
-                options = current_options(parse_values(self.kind, content, partial(current_option, "run")))
-            else:
-                options = parse_values(self.kind, content)
-        except ValueError as error:
-            raise ValueError(f"{source}: {error}") from error
-        for name, value in options.items():
-            namespace[name] = parser.get_default(name) if value is None else value
+        """Set the options that the file gives."""
+        options = parser.read_options(values, rename=partial(current_option, "run"))
+        for name, value in current_options(options).items():
+            namespace[name] = value
 
 
 SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {

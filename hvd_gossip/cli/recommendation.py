@@ -12,7 +12,6 @@ from hvd_gossip.cli import graph_tables
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
 from hvd_gossip.graphs.analysis.methods import MEMORY_BANDWIDTH, rank_methods
 from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, Training, recommend
-from hvd_gossip.graphs.analysis.step_time import HIDDEN
 from hvd_gossip.utils.tables import print_table, terminal_table
 from hvd_gossip.utils.terminal import printable
 
@@ -86,7 +85,7 @@ def rank_by_time(arguments: Any, data: ReportData) -> None:
 
     sentences, ranked = time_to_target.sentences(data), {n: time_to_target.arrivals(data, n) for n in data.scales}
     for text in data.missing:
-        print(f"hvd-gossip: {text}", file=sys.stderr)
+        print(printable(f"hvd-gossip: {text}"), file=sys.stderr)
     if arguments.json:
         choices = [
             {"n": n, "implementation": arrival.group.implementation, "options": options_of(arrival.group.runs[0]),
@@ -145,19 +144,19 @@ def rank_by_step(arguments: Any) -> None:
         print(f"computed for: {assumptions(arguments)}")
         if job["slowdown"] > 1:
             print("not ranked: --data.sharding balanced, with which a straggler costs only its own share")
-        print(graph_tables.recommended_command(methods, result))
+        print(printable(graph_tables.recommended_command(methods, result)))
         for name, reason in result.skipped.items():
-            print(f"skipped: {reason if name in reason else f'{name}: {reason}'}")
+            print(printable(f"skipped: {reason}" if name in reason else f"skipped: {name}: {reason}"))
     if arguments.plot:
         path = graph_tables.plot_recommendation(result, n, arguments.epsilon, Path(arguments.plot))
-        print(f"plot: {path}", file=sys.stderr if arguments.json else sys.stdout)
+        print(printable(f"plot: {path}"), file=sys.stderr if arguments.json else sys.stdout)
 
 
 def assumptions(arguments: Any) -> str:
     """Return in words the machine and the model that steps are computed for, and what of it nobody has given."""
     compute, slowdown = arguments.compute, arguments.slowdown or 1
     parts = [
-        f"{1e3 * compute:.4g} ms of computation per step, of which overlap saves a fixed graph {100 * HIDDEN:.0f} %"
+        f"{1e3 * compute:.4g} ms of computation per step, which hides an overlapped exchange for as long as it lasts"
         if compute
         else "no computation at all" + " (assumed, so nothing overlaps; pass --compute or --runs)" * (compute is None),
         f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",

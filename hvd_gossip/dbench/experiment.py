@@ -17,8 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from jsonargparse import ArgumentError, ArgumentParser
-from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
+from jsonargparse.typing import NonNegativeInt, PositiveFloat
 
 from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.dbench import budgets
@@ -27,11 +26,13 @@ from hvd_gossip.migrations.experiments import default_algorithm, experiment_layo
 from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
-from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values, to_dataclass
+from hvd_gossip.utils.limits import Replicas, Runs
+from hvd_gossip.utils.options import Parser, flatten, option_types, to_dataclass
 
 __all__ = [
     "BUDGETS",
     "GRID",
+    "TRAIN_OPTIONS",
     "Experiment",
     "Grid",
     "RunSpec",
@@ -39,7 +40,6 @@ __all__ = [
     "completed",
     "run_spec",
     "run_specs",
-    "runs_of",
     "runs_of",
     "select_scales",
     "to_arguments",
@@ -75,7 +75,7 @@ class Experiment:
     implementations: dict[str, dict[str, Any]]
     """The options of hvd-gossip train for each implementation by its name, for example {D_ring: {graph: ring}}.
     An implementation can also have its own scales, seeds and learning_rates."""
-    scales: list[PositiveInt]
+    scales: list[Replicas]
     """Numbers of replicas."""
     seeds: list[NonNegativeInt] = field(default_factory=lambda: [1, 2, 3])
     """Seeds of the runs; it takes at least three to tell differences from chance."""
@@ -91,7 +91,7 @@ class Experiment:
     equal_steps: bool = False
     """Whether all train for as many epochs as it takes to come closest to the steps of the first implementation at the
     first scale, since an epoch of more replicas has fewer steps (default: the same number of epochs for all)."""
-    jobs: PositiveInt | None = None
+    jobs: Runs | None = None
     """Runs at the same time (default: one for each core where they are simulated by hvd-gossip simulate, else one)."""
     launch: str = "mpirun -n {n} hvd-gossip train {options}"
     """The command that starts a run, with {n} and {options} to fill in; for example srun, jsrun or horovodrun in place
@@ -190,11 +190,7 @@ class RunSpec:
         """
         # Parsing is slow, and the runs of an implementation differ only in values that the experiment has checked.
         shared = {name: value for name, value in self.options.items() if name not in ENTRIES}
-        try:
-            config = copy.deepcopy(parse_arguments(*to_arguments(shared)))
-        except (ArgumentError, TypeError) as error:
-            parse_values(TrainConfig, self.options)  # names the value that does not fit
-            raise ValueError(str(error)) from error
+        config = copy.deepcopy(parse_arguments(*to_arguments(shared)))
         config.extension = self.options.get("extension")
         config.run = self.options.get("run")
         config.seed = self.options.get("seed", config.seed)
@@ -210,7 +206,7 @@ def parse_arguments(*arguments: str) -> TrainConfig:
 
 
 @lru_cache(maxsize=1)
-def train_parser() -> ArgumentParser:
+def train_parser() -> Parser:
     """Return a parser of the options of hvd-gossip train."""
     # Abbreviated options would be accepted here and then be missed where options are looked up by name.
     parser = Parser(allow_abbrev=False)

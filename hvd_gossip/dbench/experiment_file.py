@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
+from hvd_gossip.dbench.experiment import BUDGETS, GRID, TRAIN_OPTIONS, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.dbench.resources import without_resources
 from hvd_gossip.graphs.registry import AUTO
@@ -22,14 +22,15 @@ from hvd_gossip.migrations.runs import ADDED_OPTIONS, current_options
 from hvd_gossip.migrations.spellings import current_option
 from hvd_gossip.train import extension, setup
 from hvd_gossip.train.config import RECIPE_RULES, check_simulated, check_values
-from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils.files import write
-from hvd_gossip.utils.options import parse_values
-from hvd_gossip.utils.yaml_files import read_mapping, values_of
+from hvd_gossip.utils.limits import MAX_RUNS
+from hvd_gossip.utils.options import option_types, parse_values
+from hvd_gossip.utils.terminal import shell_path
+from hvd_gossip.utils.yaml_files import read_mapping, read_stored
 
 __all__ = ["Outline", "check_folder", "outline", "previews_extension", "read", "save"]
 
-MAX_RUNS = 10_000
+ENTRY_TYPES = option_types(Experiment)
 
 
 def read(path: Path, is_dry_run: bool = False) -> Experiment:
@@ -95,12 +96,13 @@ def load(path: Path) -> Experiment:
     values = read_mapping(path)
     common, named = values.pop("options", None), values.pop("implementations", None)
     try:
-        given = parse_values(Experiment, values, partial(current_option, "experiment"))
-        given = {name: value for name, value in {**given, "implementations": named}.items() if value is not None}
+        given = parse_values(ENTRY_TYPES, values, partial(current_option, "experiment"), MAX_RUNS)
+        given["implementations"] = named or None
+        given = {name: value for name, value in given.items() if value is not None}
         if missing := [name for name in ("folder", "implementations", "scales") if name not in given]:
             raise ValueError(f"{', '.join(missing)} is missing")
         given["implementations"] = {
-            str(name): implementation(f"implementations.{name}", options)
+            name: implementation(f"implementations.{name}", options)
             for name, options in as_mapping("implementations", named).items()
         }
         return Experiment(**given, options=train_options("options", common))
@@ -118,9 +120,10 @@ def as_mapping(entry: str, values: Any) -> dict[Any, Any]:
 def implementation(entry: str, values: Any) -> dict[str, Any]:
     """Return the options of an implementation, and its own scales, seeds and learning rates."""
     values = as_mapping(entry, values)
+    grid = {key: value for key, value in values.items() if key in GRID}
     options = train_options(entry, {key: value for key, value in values.items() if key not in GRID})
     try:
-        return options | parse_values(Experiment, {key: value for key, value in values.items() if key in GRID})
+        return options | parse_values(ENTRY_TYPES, grid, max_items=MAX_RUNS)
     except ValueError as error:
         raise ValueError(f"{entry}: {error}") from error
 
@@ -133,7 +136,7 @@ def train_options(entry: str, values: Any) -> dict[str, Any]:
     """
     values = as_mapping(entry, values)
     try:
-        options = parse_values(TrainConfig, values, partial(current_option, "run"))
+        options = parse_values(TRAIN_OPTIONS, values, partial(current_option, "run"))
     except ValueError as error:
         raise ValueError(f"{entry}: {error}") from error
     return current_options(options)
@@ -268,7 +271,7 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
         return
     advice = "An existing experiment can only be extended with more seeds, scales, implementations and learning rates."
     if has_runs(folder):
-        advice += f" To resume its runs, use: hvd-gossip dbench {shlex.quote(str(copy_path(folder)))}"
+        advice += f" To resume its runs, use: hvd-gossip dbench {shell_path(copy_path(folder))}"
     raise ValueError(
         f"{folder} holds the runs of another experiment (see {copy_path(folder)}), which differs in "
         f"{', '.join(differing)}. Choose another folder. {advice}"
@@ -352,7 +355,6 @@ def outline(folder: Path) -> Outline:
 @lru_cache(maxsize=16)
 def read_outline(path: Path, *version: int) -> Outline:
     """Read the outline in a version of a copy."""
-    values = read_mapping(path)
-    plain_values = values_of(values)
-    budget = next((name.removeprefix("equal_") for name in BUDGETS if plain_values.get(name)), "epochs")
-    return Outline(tuple(map(str, values["implementations"])), budget, plain_values.get("tune_by") or OLD_TUNING)
+    values = read_stored(path)
+    budget = next((name.removeprefix("equal_") for name in BUDGETS if values.get(name)), "epochs")
+    return Outline(tuple(map(str, values["implementations"])), budget, values.get("tune_by") or OLD_TUNING)

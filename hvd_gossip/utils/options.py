@@ -2,38 +2,33 @@
 
 from __future__ import annotations
 
+import argparse
 import dataclasses
 import difflib
+import json
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import cache
 from numbers import Integral, Real
+from pathlib import Path
 from types import UnionType
-from typing import Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import yaml
 from jsonargparse import ArgumentError, ArgumentParser, Namespace, set_loader
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
-from hvd_gossip.utils import limits, yaml_files
-from hvd_gossip.utils.yaml_files import Scalar, values_of
+from hvd_gossip.utils import limits
+from hvd_gossip.utils.yaml_files import TextLoader, parse_mapping, read_mapping
 
-__all__ = [
-    "Option",
-    "Parser",
-    "convert",
-    "flatten",
-    "load_argument",
-    "option_types",
-    "parse_values",
-    "plain",
-    "to_dataclass",
-    "unknown_option",
-]
+__all__ = ["Parser", "flatten", "load_argument", "option_types", "parse_values", "plain", "to_dataclass"]
 
 Options = TypeVar("Options")
 Rename = Callable[[str], str]
 """A function that returns the dotted name of the option that a given one stands for."""
+MAX_ITEMS = 1_000
+"""Items of a list in a command's option. jsonargparse copies the whole list for each of them."""
 EXPECTED: dict[Any, str] = {
     PositiveInt: "a positive integer",
     NonNegativeInt: "a non-negative integer",
@@ -52,65 +47,99 @@ SYNONYMS = {"learning_rate": "lr.base", "topology": "graph"}
 
 
 def load_argument(text: str) -> Any:
-    """Return what an argument may mean beside its text; `#12` is no comment, and only `null` is None."""
-    try:
-        content = yaml_files.load(text)
-    except yaml.YAMLError:
-        return text
-    if isinstance(content, list | dict):
-        # The parser converts the text of each item where its type needs a number.
-        return plain(content)
-    return text if content is None else values_of(content)
+    """Return the list or mapping in brackets that an argument holds, with its items as text, or else the argument."""
+    if text.lstrip().startswith(("[", "{")):
+        with suppress(yaml.YAMLError):
+            return yaml.load(text, TextLoader)
+    return text
 
 
-set_loader("hvd_gossip", load_argument, (yaml.YAMLError,))
-
-
-class Option(NamedTuple):
-    """What a parser was told of an option.
-
-    Attributes:
-        flags: its spellings; none for a positional argument.
-        hint: the type of its value, or None where it has none.
-        nargs: as in argparse, None for one value.
-    """
-
-    flags: Sequence[str]
-    hint: Any = None
-    nargs: Any = None
+set_loader("hvd_gossip", load_argument)
 
 
 class Parser(ArgumentParser):
-    """A parser that raises its errors, and leaves text as it was given.
+    """A parser that leaves text as it was given, and raises a ValueError of one line for a mistake.
 
     Attributes:
-        options: by dotted name, to tell what is wrong with arguments that were refused.
-        commands: the parsers of its subcommands, by name.
+        types: The type of each option that keeps a single value, by its dotted name.
+        given: The name and the text of each argument that it has read, in their order.
+        commands: The parsers of its subcommands, by name.
     """
 
     def __init__(self, **settings: Any) -> None:
-        self.options: dict[str, Option] = {"help": Option(["-h", "--help"], nargs=0)}
+        self.types: dict[str, Any] = {}
+        self.given: list[tuple[str, str]] = []
         self.commands: dict[str, Parser] = {}
-        super().__init__(**{"allow_abbrev": True, **settings, "exit_on_error": False, "parser_mode": "hvd_gossip"})
+        super().__init__(**settings, exit_on_error=False, parser_mode="hvd_gossip")
 
     def add_option(self, *flags: Any, **settings: Any) -> Any:
-        """Add an option as `add_argument` does, and remember it."""
+        """Add an option as `add_argument` does, and remember its type."""
         action = self.add_argument(*flags, **settings)
-        hint = Literal[action.choices] if action.choices else settings.get("type")
-        self.options[action.dest] = Option(action.option_strings, hint, action.nargs)
+        if "type" in settings and "action" not in settings:
+            self.types[action.dest] = settings["type"]
         return action
 
     def add_dataclass(self, kind: type) -> None:
         """Add the fields of a dataclass that are no options yet."""
         types = option_types(kind)
-        self.add_class_arguments(kind, None, skip={name for name in types if name in self.options})
-        for name, hint in types.items():
-            self.options.setdefault(name, Option([f"--{name}"], hint))
-            if group := name.rpartition(".")[0]:
-                self.options[group] = Option([f"--{group}"], dict)
-            if get_origin(first := first_type(hint)) is list:
-                # This spelling appends to the list.
-                self.options[f"{name}+"] = Option([f"--{name}+"], get_args(first)[0] | hint)
+        self.add_class_arguments(kind, None, skip=types.keys() & self.types.keys())
+        self.types = types | self.types
+
+    def parse_args(self, *arguments: Any, **settings: Any) -> Any:
+        """Parse a command line."""
+        self.given = []
+        try:
+            return super().parse_args(*arguments, **settings)
+        except (ArgumentError, OverflowError) as error:
+            raise ValueError(self.explain(error)) from error
+
+    def _get_values(self, action: argparse.Action, words: list[str]) -> Any:
+        """Record an argument. argparse calls this just before the action of its option."""
+        self.given.append((action.dest, " ".join(words)))
+        if action.dest in self.types and words:
+            check_length(action.dest, load_argument(words[0]), MAX_ITEMS)
+        elif any(name.startswith(f"{action.dest}.") for name in self.types):
+            # jsonargparse would take the file in `--lr FILE` for the name of a class.
+            values = self.read_options(words[0], action.dest)
+            return json.dumps({name.partition(".")[2]: value for name, value in values.items()}, ensure_ascii=False)
+        return super()._get_values(action, words)
+
+    def read_options(self, text: str, group: str = "", rename: Rename = str) -> dict[str, Any]:
+        """Return dotted names and values of the options in a YAML file, or in a mapping in braces.
+
+        Args:
+            text: The name of the file, or the mapping.
+            group: The group that the options belong to, if any.
+            rename: Applied to each dotted name.
+        """
+        is_inline = text.startswith("{") and text.endswith("}")
+        source = f"--{group or 'config'}" if is_inline else text
+        if group and not is_inline and not Path(text).exists():
+            raise ValueError(not_an_option(group, text, [f"--{name}" for name in self.types if name.startswith(group)]))
+        content = parse_mapping(text, source) if is_inline else read_mapping(Path(text))
+        try:
+            values = parse_values(self.types, {group: content} if group else content, rename)
+        except ValueError as error:
+            raise ValueError(f"{source}: {error}") from error
+        return {name: self.get_default(name) if value is None else value for name, value in values.items()}
+
+    def explain(self, error: Exception) -> str:
+        """Return a message in place of jsonargparse's, which lists Python types over several lines."""
+        message = str(error)
+        advice = f"See {self.prog.replace(' [options]', '')} --help."
+        if isinstance(error, OverflowError) or message.startswith("Parser key"):
+            name, text = self.given[-1]
+            return mismatch(name, self.types[name], text) if name in self.types else message
+        if match := re.match(r"argument \S*--(\S+): expected one argument", message):
+            example = f", for example --{match[1]} true" * (first_type(self.types.get(match[1])) is bool)
+            return f"The option --{match[1]} needs a value{example}. {advice}"
+        if match := re.match(r"(?i)unrecognized arguments:.*? (--?[^\s=]+)", message):
+            if match[1] == "-n":
+                return "This command has no option -n. Put mpirun -n N or hvd-gossip launch -n N in front of it."
+            return unknown_option(match[1], self._option_string_actions, advice)
+        if match := re.search(r"required: (\w+)\.(\w+)", message):
+            return f"The {match[2]} argument is missing. See hvd-gossip {match[1]} --help."
+        return f"{message.rstrip('.')}. {advice}"
 
 
 def plain(value: Any) -> Any:
@@ -170,102 +199,103 @@ def option_types(kind: type) -> dict[str, Any]:
     return types
 
 
-def flatten(values: Mapping[Any, Any], types: Mapping[str, Any], rename: Rename = str) -> dict[str, Any]:
-    """Return dotted names and values of nested options, as they stand in a YAML file.
+def flatten(values: Mapping[str, Any], names: Collection[str], rename: Rename = str, group: str = "") -> dict[str, Any]:
+    """Return dotted names and values of nested options. A key without a value is left out.
 
     Args:
-        values: the nested options. Where an option is text, its value is what was written, as on the command line.
-        types: what `option_types` returns.
-        rename: applied to each dotted name.
+        values: The nested options, as they stand in a YAML file.
+        names: The dotted names of all options.
+        rename: Applied to each dotted name.
+        group: What precedes each key.
 
     Raises:
-        ValueError: an option is unknown or given twice, or a group has a value instead of options.
+        ValueError: An option is unknown or given twice, or a group has a value instead of options.
 
     Example:
-        >>> flatten(yaml_files.load("{name: 1.10, size: {n: 4}}"), {"name": str, "size.n": int})
-        {'name': '1.10', 'size.n': 4}
+        >>> flatten({"name": "a", "size": {"n": 4}}, ["name", "size.n"])
+        {'name': 'a', 'size.n': 4}
     """
-    options = {}
-    for name, value, line in entries(values, types, rename):
-        if name in options:
-            raise ValueError(f"{name!r} is given twice. Remove one of them{line}")
-        options[name] = plain(value) if takes_text(types[name]) else values_of(value)
+    options: dict[str, Any] = {}
+    for key, value in values.items():
+        name = rename(f"{group}{key}")
+        if name in names:
+            found = {} if value == {} else {name: value}
+        elif "=" in name and not value:
+            # Within braces, YAML ends a value at a comma, and reads the rest of a spec string as a key.
+            raise ValueError(f"unknown option {name!r}. Write name: value, and quote a value that has commas.")
+        elif not (members := [known for known in names if known.startswith(f"{name}.")]):
+            raise ValueError(unknown_option(name, names))
+        elif isinstance(value, Mapping | None):
+            found = flatten(value or {}, names, rename, f"{name}.")
+        else:
+            raise ValueError(not_an_option(name, value, members))
+        if twice := sorted(options.keys() & found.keys()):
+            raise ValueError(f"{twice[0]!r} is given twice. Remove one of them.")
+        options |= found
     return options
 
 
-def entries(
-    values: Mapping[Any, Any], types: Mapping[str, Any], rename: Rename, group: str = ""
-) -> Iterator[tuple[str, Any, str]]:
-    """Yield the dotted name of each option that is filled in, its value, and its line as the end of a message."""
-    for key, value in values.items():
-        name, line = rename(f"{group}{key}"), f" (line {key.line})" if isinstance(key, Scalar) else ""
-        members = [known for known in types if known.startswith(f"{name}.")]
-        if name in types:
-            if not (isinstance(key, Scalar) and key.is_unfilled):
-                yield name, value, line
-        elif "=" in name and value is None:
-            # Within braces, YAML ends a value at a comma, and reads the rest of a spec string as a key.
-            raise ValueError(f"unknown option {name!r}{line}. Write name: value, and quote a value that has commas.")
-        elif not members:
-            raise ValueError(unknown_option(name, types) + line)
-        elif isinstance(value, Mapping):
-            yield from entries(value, types, rename, f"{name}.")
-        elif value is not None:
-            examples = " or ".join(members[:2])
-            raise ValueError(f"{name} is a group of options and cannot be set to {value}. Use {examples}, …{line}")
-
-
-def takes_text(hint: Any) -> bool:
-    """Return whether the values of a type, or its items, may be text."""
-    return hint is str or get_origin(hint) is Literal or any(map(takes_text, get_args(hint)))
-
-
-def parse_values(kind: type, values: Mapping[Any, Any], rename: Rename = str) -> dict[str, Any]:
-    """Check nested options, as they stand in a YAML file, against their types.
+def parse_values(
+    types: Mapping[str, Any], values: Mapping[str, Any], rename: Rename = str, max_items: int = MAX_ITEMS
+) -> dict[str, Any]:
+    """Return dotted names and plain values of the nested options in a YAML file. None stands for the default.
 
     Args:
-        kind: the dataclass of the options.
-        values: the nested options.
-        rename: applied to each dotted name.
-
-    Returns:
-        The dotted names that are filled in, with plain values; None for `null`, which means the default.
+        types: What `option_types` returns.
+        values: The nested options, as text.
+        rename: Applied to each dotted name.
+        max_items: The length of the longest list.
 
     Raises:
-        ValueError: as for `flatten`, or a value does not fit.
+        ValueError: As for `flatten`, or a value does not fit.
+
+    Example:
+        >>> parse_values({"run": str, "seeds": list[int]}, {"run": "010", "seeds": ["010"]})
+        {'run': '010', 'seeds': [10]}
     """
-    types = option_types(kind)
     options = flatten(values, types, rename)
-    for name, _, line in entries(values, types, rename):
-        if options[name] is not None:
-            try:
-                options[name] = convert(name, types[name], options[name])
-            except ValueError as error:
-                raise ValueError(f"{error}{line}") from error
+    for name, value in options.items():
+        hint = types[name]
+        items = load_argument(value) if isinstance(value, str) else value
+        if get_origin(first_type(hint)) is list and isinstance(items, list):
+            check_length(name, items, max_items)
+            # One by one, because jsonargparse takes quadratic time for a list.
+            options[name] = [convert(name, get_args(first_type(hint))[0], item) for item in items]
+        elif value is not None:
+            options[name] = convert(name, hint, value)
     return options
+
+
+def check_length(name: str, value: Any, limit: int) -> None:
+    """Check that a value is no list of more items than the limit."""
+    if isinstance(value, list) and len(value) > limit:
+        raise ValueError(f"{name} has {len(value):,} items, more than the limit of {limit:,}.")
 
 
 def convert(name: str, hint: Any, value: Any) -> Any:
-    """Return a value, or its text, as a plain value of an option's type.
+    """Return the text of a single value as a plain value of its type. `3.0` counts as an integer."""
+    for text in (value, value.removesuffix(".0")) if isinstance(value, str) else ():
+        with suppress(ValueError):
+            return plain(parser_of(hint).parse_args([f"--value={text}"]).value)
+    raise ValueError(mismatch(name, hint, value))
 
-    Raises:
-        ValueError: it does not fit; names the option, the value or its first wrong item, and what fits.
 
-    Example:
-        >>> convert("epochs", PositiveInt | None, "many")
-        Traceback (most recent call last):
-        ValueError: epochs must be a positive integer, but got many
-    """
+@cache
+def parser_of(hint: Any) -> Parser:
+    """Return a parser with the single option --value."""
     parser = Parser()
-    parser.add_argument("--value", type=hint)
-    value = "null" if value is None else value
-    with suppress(ArgumentError, TypeError, OverflowError):
-        return plain(parser.parse_object({"value": value})["value"])
-    hint, items = first_type(hint), load_argument(value) if isinstance(value, str) else value
-    if get_origin(hint) is list and isinstance(items, list):
-        for item in items:
-            convert(name, get_args(hint)[0], item)
-    raise ValueError(f"{name} must be {describe_type(hint, str(value))}, but got {value}")
+    parser.add_option("--value", type=hint)
+    return parser
+
+
+def mismatch(name: str, hint: Any, value: Any) -> str:
+    """Return the message for a value that does not fit its type."""
+    return f"{name} must be {describe_type(hint)}, but got {str(value)[:200]}"
+
+
+def not_an_option(group: str, value: Any, members: list[str]) -> str:
+    """Return the message for a single value that was given to a group of options."""
+    return f"{group} is a group of options and cannot be set to {value}. Use {' or '.join(members[:2])}, …"
 
 
 def first_type(hint: Any) -> Any:
@@ -273,15 +303,13 @@ def first_type(hint: Any) -> Any:
     return get_args(hint)[0] if get_origin(hint) in (Union, UnionType) else hint
 
 
-def describe_type(hint: Any, given: str) -> str:
-    """Return a type in words; for a list with an example that is made of the text that was given."""
+def describe_type(hint: Any) -> str:
+    """Return a type in words."""
+    hint = first_type(hint)
     if get_origin(hint) is Literal:
-        return f"one of {', '.join(get_args(hint))}"
+        return f"one of {', '.join(map(str, get_args(hint)))}"
     if get_origin(hint) is list:
-        # Commas without a blank may be those of a spec string.
-        items = re.split(r"[,;]?\s+" if "=" in given else r"[,;\s]+", given.strip("[]() ,;"))
-        example = ", ".join(f'"{item}"' if "," in item else item for item in items)
-        return f"a list, for example [{example}]"
+        return f"a list such as [A, B], in which each item is {describe_type(get_args(hint)[0])}"
     return EXPECTED.get(hint, str(hint))
 
 

@@ -145,7 +145,7 @@ def test_mistakes_are_reported(commands, tmp_path):
         "did you mean 'ring'": ["-n", 4, "--graph", "rng"],
         "has no nodes. Use a number": ["-n", 4, "--group_size", "node"],
         "or a divisor of the 4 ranks": ["-n", 4, "--group_size", "3"],
-        "n must be a positive integer, but got 0": ["-n", 0],
+        "n must be an integer from 1 to 200,000, but got 0": ["-n", 0],
         "symmetric": ["-n", 4, "--algorithm", "d2", "--graph", "ring:directed=true"],
     }
     run = ["--run", tmp_path / "run"]

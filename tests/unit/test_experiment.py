@@ -215,14 +215,14 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"implementations": {}}, "implementations must have at least one entry .* \\[\\]"),
         ({"scales": [2, 2]}, "scales must have .* no duplicates, but got \\[2, 2\\]"),
         ({"scales": [0]}, "scales"),
-        ({"scales": 4}, r"experiment.yaml: scales must be a list, for example \[4\], but got 4"),
+        ({"scales": 4}, r"experiment.yaml: scales must be a list such as .*, but got 4"),
         ({"seed": [1]}, "seed"),
         ({"implementations": {"a/b": {}}}, "Use only letters"),
         ({"implementations": {"x": {"graph": "rng"}}}, "run x-n2-s1: .*did you mean 'ring'"),
         ({"implementations": {"x": {"graf": "ring"}}}, "yaml: implementations.x: unknown option 'graf'; did you mean"),
         (
             {"implementations": {"x": {"lr": {"decay": "cosin"}}}},
-            "^[^ ]*: implementations.x: lr.decay must be .*, but got cosin.*line 5",
+            "^[^ ]*: implementations.x: lr.decay must be .*, but got cosin",
         ),
         ({"implementations": {"x": {"graph": "hypercube"}}, "scales": [6]}, "run x-n6-s1: "),
         ({"implementations": {"x": {"seed": 4}}}, "the experiment sets seed itself"),
@@ -544,5 +544,5 @@ def test_groups_by_node_need_real_ranks(tmp_path):
 def test_a_spec_string_without_quotes_gets_a_hint(tmp_path):
     path = tmp_path / "plan.yaml"
     path.write_text("folder: runs\nscales: [4]\nimplementations:\n  Ada: {graph: ada:k0=10,gamma=0.02}\n")
-    with pytest.raises(ValueError, match=r"'gamma=0.02' \(line 4\).* quote a value that has commas"):
+    with pytest.raises(ValueError, match=r"'gamma=0.02'.* quote a value that has commas"):
         experiment_file.read(path)

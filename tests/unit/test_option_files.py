@@ -16,6 +16,7 @@ from hvd_gossip.train.config import flat, nested
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils import yaml_files
 from hvd_gossip.utils.options import to_dataclass
+from hvd_gossip.utils.terminal import shell_path
 
 TEXTS = ["001", "1.10", "2026_12_24", "2026-12-24", "2026-13-45", "10:00", "1e3", "0x1F", "no", "true", ".inf", "größe"]
 
@@ -87,9 +88,9 @@ def test_files_of_other_editors(encoding):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("lr:\n  base: 0.05\nlr.base: 0.1", r"'lr.base' is given twice.*line 3"),
-        ("seed: 1\nepochs: 10:00", r"epochs must be .*, but got 10:00.*line 2"),
-        ("lr.milestones: 0.5 0.75", r"for example \[0.5, 0.75\], but got 0.5 0.75 \(line 1"),
+        ("lr:\n  base: 0.05\nlr.base: 0.1", r"'lr.base' is given twice"),
+        ("seed: 1\nepochs: 10:00", r"epochs must be .*, but got 10:00"),
+        ("lr.milestones: 0.5 0.75", r"a list such as \[A, B\].*, but got 0.5 0.75"),
         ("lr:\n\tbase: 1", "line 2: found a tab"),
         ("seed: 1\nrun: größe", "line 2 .* UTF-8"),
         ("seed: 1\n---\nseed: 2", "line 2: expected a single document"),
@@ -161,6 +162,38 @@ def test_repeated_test_sets_add_up_and_other_repeated_options_warn():
         assert from_flags("--epoch=2", "--epochs=3").epochs == 3
     # These options belong to the program.
     assert parse(["launch", "-n", "2", "nice", "-n", "3", "true"])[1].n == 2
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_options_that_add_up_do_not_warn():
+    links = ["intra_node:latency=1", "inter_node:latency=2"]
+    assert parse(["recommend", "--link", links[0], "--link", links[1]])[1].link == links
+    assert from_flags("--clock.link+", links[0], "--clock.link+", links[1]).clock.link == links
+
+
+@pytest.mark.parametrize(
+    ("entries", "message"),
+    [
+        ("scales: [1000000000]", "scales must be an integer from 1 to 200,000"),
+        ("scales: [2]\njobs: 1000000000", "jobs must be an integer from 1 to 10,000"),
+        ("scales: [2]\noptions: {epochs: 1000000000}", "options: epochs must be an integer from 1 to 1,000,000"),
+        (f"scales: [2]\nseeds: {list(range(10_001))}", "seeds has 10,001 items, more than the limit of 10,000"),
+        (f"scales: {list(range(2, 102))}\nseeds: {list(range(2000))}", "200,000 runs, more than the limit of 10,000"),
+    ],
+    ids=["scale", "jobs", "epochs", "seeds", "runs"],
+)
+def test_an_experiment_beyond_the_limits_is_refused(entries, message):
+    Path("a.yaml").write_text(f"folder: a\nimplementations: {{a: }}\n{entries}")
+    with pytest.raises(ValueError, match=message):
+        experiment_file.read(Path("a.yaml"))
+
+
+@pytest.mark.parametrize("name", ["-a", "my run;x", "it's\n\x1b[2J\\", "größe\t\udcff"], ids=ascii)
+def test_a_printed_path_is_one_word_without_control_characters(name):
+    word = shell_path(name)
+    assert word.isprintable()
+    read = subprocess.check_output(["bash", "-c", f"printf %s {word}"])
+    assert os.fsdecode(read) == ("./-a" if name == "-a" else name)
 
 
 @pytest.mark.parametrize("value", ["* - phones", "*phones"])

@@ -91,7 +91,7 @@ class Coordinator:
 
     Attributes:
         before_round: is called whenever this rank enters a round.
-        joins: the number of calls of `join` so far.
+        before_join: is called before this rank joins. An operation that is under way then might never be matched.
     """
 
     def __init__(self, ranks: CollectiveChecks, has_thread: bool) -> None:
@@ -101,7 +101,7 @@ class Coordinator:
         self._thread = ProgressThread() if has_thread else None
         self._pending: dict[str, Operation] = {}
         self._unnamed = self._rounds_joined = self._steps = 0
-        self.joins = 0
+        self.before_join: Callable[[], None] = lambda: None
         self._leading = threading.Lock()
         self._missing: dict[str, tuple[list[int], int]] = {}
         self._awaited: Operation | None = None
@@ -177,7 +177,6 @@ class Coordinator:
             raise ValueError("join() is already in progress in another thread. Call it only once.")
         self._rounds_joined = 0
         self._steps = steps
-        self.joins += 1
         operation = self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
         if self.has_thread:
             self._join_in_thread(operation, serve)

@@ -87,6 +87,7 @@ def serve_until_all_join(coordinator: Coordinator) -> int:
     """Take part in the operations and steps of the others until all ranks have called this; return the last one."""
     requests = _requests
     assert requests is not None
+    coordinator.before_join()
     requests.forget_untaken(step_counts())
     steps = horovod.take_mean_count() + requests.step_count
     wait_for_horovod = horovod.join()

@@ -25,7 +25,7 @@ OTHERWISE = ("exponential", "ring")
 
 
 def resized(
-    graph: Schedule, survivors: Sequence[int], seed: int = 0, check: Callable[[Schedule], object] = lambda _: None
+    graph: Schedule, survivors: Sequence[int], check: Callable[[Schedule], object] = lambda _: None
 ) -> Schedule:
     """Return the graph of the replicas that are left: by the same spec string, or else the nearest that fits.
 
@@ -35,7 +35,6 @@ def resized(
     Args:
         graph: that of all replicas.
         survivors: the replicas that are left, in ascending order.
-        seed: the seed of a random graph whose spec string gives none.
         check: raise ValueError for a graph that the algorithm cannot use.
 
     Warns:
@@ -51,7 +50,7 @@ def resized(
         return graph.resized(n)
     for candidate, is_lazy in ((c, is_lazy) for c in candidates(graph, survivors) for is_lazy in (False, True)):
         try:
-            result = schedule(candidate, n, seed)
+            result = schedule(candidate, n)
             result = lazy_schedule(result) if is_lazy else result
             check(result)
         except ValueError:

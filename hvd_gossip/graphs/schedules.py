@@ -7,6 +7,7 @@ run continues exactly.
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple, Protocol, TypeGuard
@@ -246,10 +247,7 @@ def distinct_topologies(schedule: Schedule, epoch: int = 0) -> list[tuple[Topolo
         >>> [(topology.name, count) for topology, count in distinct_topologies(periodic(8, period=100))]
         [('exponential', 99), ('complete', 1)]
     """
-    counts: dict[int, tuple[Topology, int]] = {}
-    for topology in sample_rounds(schedule, epoch):
-        counts[id(topology)] = topology, counts.get(id(topology), (topology, 0))[1] + 1
-    return list(counts.values())
+    return list(Counter(sample_rounds(schedule, epoch)).items())
 
 
 def fingerprint(schedule: Schedule) -> str:

@@ -24,7 +24,7 @@ import numpy as np
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.placement import place
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
-from hvd_gossip.graphs.topologies.base import Topology, check_replicas, check_topology, edges_of
+from hvd_gossip.graphs.topologies.base import Topology, check_topology, edges_of
 from hvd_gossip.graphs.topologies.cliques import Cliques
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition, sliced_cliques
 from hvd_gossip.graphs.topologies.lattices import Lattice, halo_messages
@@ -261,14 +261,11 @@ def ring_allreduce_cost(n: int, parameters: float, machine: Machine, bytes_per_p
         machine: the nodes and links.
         bytes_per_parameter: the size of a parameter in a message.
 
-    Raises:
-        ValueError: n is no integer of at least 1, or parameters or bytes_per_parameter is not positive and finite.
-
     Example:
         >>> ring_allreduce_cost(4, 1e6, Machine()).bytes
         6000000.0
     """
-    messages = 2.0 * (check_replicas("allreduce", n) - 1)
+    messages = 2.0 * (n - 1)
     sent_bytes = messages / n * message_size(parameters, bytes_per_parameter)
     has_several_nodes = n > machine.ranks_per_node
     intra_bytes = sent_bytes if machine.ranks_per_node > 1 or not has_several_nodes else 0.0
@@ -287,15 +284,12 @@ def tree_allreduce_cost(n: int, parameters: float, machine: Machine, bytes_per_p
         machine: the nodes and links.
         bytes_per_parameter: the size of a parameter in a message.
 
-    Raises:
-        ValueError: n is no integer of at least 1, or parameters or bytes_per_parameter is not positive and finite.
-
     Example:
         >>> tree_allreduce_cost(8, 1e6, Machine()).messages
         3.0
     """
     size = message_size(parameters, bytes_per_parameter)
-    intra_depth = float((min(check_replicas("allreduce", n), machine.ranks_per_node) - 1).bit_length())
+    intra_depth = float((min(n, machine.ranks_per_node) - 1).bit_length())
     inter_depth = float((-(-n // machine.ranks_per_node) - 1).bit_length())
     depth, intra_bytes, inter_bytes = intra_depth + inter_depth, 2 * intra_depth * size, 2 * inter_depth * size
     cost = step_cost(depth * size, depth, 4 * depth, intra_bytes, inter_bytes, machine, latencies=2 * depth)
@@ -342,7 +336,6 @@ def schedule_cost(
     parameters: float,
     machine: Machine,
     bytes_per_parameter: float = 4,
-    epoch: int = 0,
     group_size: int = 1,
 ) -> Cost:
     """Return the mean cost of a step over a period, or over the first 32 rounds of a schedule without one.
@@ -354,13 +347,12 @@ def schedule_cost(
         parameters: the number of parameters of the model.
         machine: the nodes and links.
         bytes_per_parameter: the size of a parameter in a message.
-        epoch: the epoch that is passed to the schedule.
         group_size: the number of ranks of a group.
 
     Raises:
         ValueError: as for `gossip_cost`.
     """
-    topologies, counts = zip(*distinct_topologies(as_schedule(schedule), epoch), strict=True)
+    topologies, counts = zip(*distinct_topologies(as_schedule(schedule)), strict=True)
     if group_size > 1:
         costs = [group_cost(graph, group_size, parameters, machine, bytes_per_parameter) for graph in topologies]
     else:

@@ -181,7 +181,7 @@ def recommend(
     choices, skipped = list(_allreduce_choices(training)), {}
     for text in (graphs,) if isinstance(graphs, str) else graphs or CANDIDATES:
         try:
-            choices.append(_graph_choice(text, training, max_steps))
+            choices.append(_ranked(_graph_choices(text, training), max_steps)[0])
         except ValueError as error:
             if graphs:
                 raise
@@ -220,7 +220,7 @@ def _faster(choices: list[Choice], training: Training) -> dict[str, float]:
         results["--fit_to_link true"] = times.fitted_to_link()
     if training.slowdown > 1 and training.n > 1:
         # Each rank of a node exchanges with one other, for all that is known on another node.
-        pair = _evaluate("one_peer_exponential", training, None).exchange.seconds
+        pair = _evaluate_run("one_peer_exponential", training, None).exchange.seconds
         period = times.seldom_period(pair)
         options = f"--graph random_ring --algorithm adpsgd:rate={1 / period:.2g} --data.sharding dynamic"
         results[options] = times.asynchronous(pair, period)
@@ -240,15 +240,6 @@ def _allreduce_choices(training: Training) -> Iterator[Choice]:
         yield Choice(f"allreduce ({name})", "", degree, rate, min(1, n - 1), exchange, seconds, reason)
 
 
-def _graph_choice(text: str, training: Training, max_steps: float) -> Choice:
-    """Return one graph with the options that make a step fastest.
-
-    Raises:
-        ValueError: the graph does not fit n, or has too many edges.
-    """
-    return _ranked(_graph_choices(text, training), max_steps)[0]
-
-
 def _graph_choices(text: str, training: Training) -> list[Choice]:
     """Return one graph of replicas, and one of groups where it fits them.
 
@@ -265,11 +256,6 @@ def _graph_choices(text: str, training: Training) -> list[Choice]:
     if not choices:
         raise errors[0]
     return choices
-
-
-def _evaluate(text: str, training: Training, groups: int | None) -> Choice:
-    """Return a graph of replicas, or of groups, with the duration of a step."""
-    return _choice_of(text, _build(text, training, groups), training, groups)
 
 
 def _build(text: str, training: Training, groups: int | None) -> Schedule:

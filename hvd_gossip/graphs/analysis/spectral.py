@@ -6,6 +6,7 @@ not normal. `||W - 11^T/n||_2`, the worst case of a single round, equals |lambda
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -164,23 +165,19 @@ def period_factor(schedule: Topology | Schedule, epoch: int = 0) -> float:
     if schedule.period is None:
         raise ValueError(f"graph {schedule.name!r} has no period. Use second_moment instead.")
     rounds = sample_rounds(schedule, epoch)
-    distinct = {id(topology): topology for topology in rounds}
+    distinct = Counter(rounds)
     if len(distinct) == 1 or schedule.n == 1:
         return clip_modulus(second_modulus(rounds[0]) ** len(rounds))
-    shapes = {topology.shape if isinstance(topology, Cayley) else None for topology in distinct.values()}
+    shapes = {topology.shape if isinstance(topology, Cayley) else None for topology in distinct}
     if len(shapes) == 1 and None not in shapes:
         # Cayley graphs of the same group have the same eigenvectors, so that their eigenvalues can be multiplied.
-        spectra = [
-            topology.eigenvalues() ** count
-            for topology, count in distinct_topologies(schedule, epoch)
-            if isinstance(topology, Cayley)
-        ]
+        spectra = [graph.eigenvalues() ** count for graph, count in distinct.items() if isinstance(graph, Cayley)]
         return clip_modulus(np.abs(np.prod(spectra, axis=0)).ravel()[1:].max())
     if _averages_exactly(rounds):
         return 0.0
-    matrices = {key: topology.full_matrix() for key, topology in distinct.items()}
+    matrices = {topology: topology.full_matrix() for topology in distinct}
     with convergence_errors(schedule.name, schedule.n):
-        return clip_modulus(second_modulus_of_product([matrices[id(topology)] for topology in rounds]))
+        return clip_modulus(second_modulus_of_product([matrices[topology] for topology in rounds]))
 
 
 def _averages_exactly(rounds: list[Topology]) -> bool:

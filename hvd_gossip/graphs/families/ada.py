@@ -115,7 +115,9 @@ def ada(
 
     def graph(round: int, epoch: int) -> Topology:
         time = epoch if by == "epoch" else round
-        return lattice(ada_neighbors(n, start, rate, k_min, max(0, over - 1 - time) if reverse and over else time))
+        if reverse and over:
+            time = max(0, over - 1 - time)
+        return lattice(round_to_lattice(n, max(start - int(rate * time), k_min)))
 
     schedule = AdaSchedule(name, n, graph, degree=round_to_lattice(n, start), by=by)
     schedule.is_constant = rate == 0 or schedule.degree == round_to_lattice(n, k_min)
@@ -133,16 +135,6 @@ def _first_neighbors(name: str, n: int, k0: int | str | None, k_min: int, has_le
     # The paper's n/9 is a ring up to 35 replicas.
     logarithmic = min(n - 1, 2 * (n - 1).bit_length()) if has_length else 0
     return max(n // 9, logarithmic, k_min)
-
-
-def ada_neighbors(n: int, k0: int, gamma: float, k_min: int, time: int) -> int:
-    """Return the number of neighbors at an epoch or round; see `ada` for the arguments.
-
-    Example:
-        >>> ada_neighbors(96, k0=112, gamma=1, k_min=2, time=75)
-        36
-    """
-    return round_to_lattice(n, max(k0 - int(gamma * time), k_min))
 
 
 def round_to_lattice(n: int, k: int) -> int:

@@ -9,7 +9,8 @@ Finite-time Convergence (2023), arXiv:2305.11420.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from typing import NamedTuple
 
@@ -108,9 +109,7 @@ def base_k(n: int, k: int = 1) -> FunctionSchedule:
     """
     name = label("base_k", k=k)
     n, k = check_replicas(name, n), check_integer("k", k, graph=name)
-    smooth = 1
-    for factor in _prime_factors(n):
-        smooth *= factor if factor <= k + 1 else 1
+    smooth = math.prod(factor for factor in _prime_factors(n) if factor <= k + 1)
     rough = n // smooth
     simple = _simple_base_rounds(n, k)
     split = _simple_base_rounds(rough, k) + factor_rounds(n, _fewest_factors(smooth, k + 1), stride=rough)
@@ -129,24 +128,10 @@ def _prime_factors(n: int) -> list[int]:
 
 
 @lru_cache(maxsize=4096)
-def _fewest_factors_or_none(n: int, largest: int) -> tuple[int, ...] | None:
-    if n == 1:
-        return ()
-    tails = ((f, _fewest_factors_or_none(n // f, largest)) for f in range(min(largest, n), 1, -1) if n % f == 0)
-    factorizations = [(f, *tail) for f, tail in tails if tail is not None]
-    return min(factorizations, key=len, default=None)
-
-
-def _fewest_factors(n: int, largest: int) -> list[int]:
-    """Return the shortest list of factors up to `largest` whose product is n.
-
-    Raises:
-        ValueError: n has a larger prime factor.
-    """
-    factors = _fewest_factors_or_none(n, largest)
-    if factors is None:
-        raise ValueError(f"{n} has a prime factor above {largest}")
-    return list(factors)
+def _fewest_factors(n: int, largest: int) -> tuple[int, ...]:
+    """Return the fewest factors up to `largest` whose product is n, which must have no larger prime factor."""
+    divisors = (f for f in range(min(largest, n), 1, -1) if n % f == 0)
+    return min(((f, *_fewest_factors(n // f, largest)) for f in divisors), key=len, default=())
 
 
 def _nonzero_digits(n: int, base: int) -> list[tuple[int, int]]:
@@ -232,7 +217,7 @@ class Round(NamedTuple):
     blocks: tuple[Block, ...]
 
 
-def average_blocks(begin: int, length: int, factors: list[int], stride: int = 1) -> list[Block]:
+def average_blocks(begin: int, length: int, factors: Sequence[int], stride: int = 1) -> list[Block]:
     """Return one block for each factor, for consecutive rounds.
 
     Together they average all ranks of the range whose distance is a multiple of the stride.
@@ -250,7 +235,7 @@ def average_blocks(begin: int, length: int, factors: list[int], stride: int = 1)
     return blocks
 
 
-def factor_rounds(n: int, factors: list[int], stride: int = 1) -> list[Round]:
+def factor_rounds(n: int, factors: Sequence[int], stride: int = 1) -> list[Round]:
     """Return one round for each factor, in which all n ranks average in groups of this size."""
     return [Round(n, (block,)) for block in average_blocks(0, n, factors, stride)]
 

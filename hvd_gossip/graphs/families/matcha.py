@@ -160,11 +160,8 @@ def split_into_matchings(topology: Topology) -> np.ndarray:
 
 def laplacian(partner: np.ndarray) -> np.ndarray:
     """Return the Laplacian `L = D - A` of a matching as a dense float64 array of shape [n, n]."""
-    n = len(partner)
-    matrix = np.diag((partner != np.arange(n)).astype(float))
-    paired = np.flatnonzero(partner != np.arange(n))
-    matrix[paired, partner[paired]] = -1.0
-    return matrix
+    identity = np.eye(len(partner))
+    return identity - identity[partner]
 
 
 def _optimize_probabilities(laplacians: np.ndarray, total: float) -> np.ndarray:

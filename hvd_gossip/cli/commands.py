@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.cli.job_script import job_script
 from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.dbench import papers
 from hvd_gossip.train.options import TrainConfig
@@ -105,6 +106,11 @@ def launch(arguments: Any) -> None:
         launching.start(words, first)
     launching.check_programs(words, first)
     sys.exit(restarts.run_with_restarts(program, ranks, os.environ, arguments.launcher, arguments.max_restarts))
+
+
+def job(arguments: Any) -> None:
+    """Print a job script."""
+    print(job_script(arguments.scheduler, arguments.program), end="")
 
 
 def simulate(arguments: Any) -> None:
@@ -285,6 +291,7 @@ def check_plot(path: str | None) -> None:
 COMMANDS: dict[str, Callable[[Any], None]] = {
     "train": train,
     "launch": launch,
+    "job": job,
     "simulate": simulate,
     "export": export,
     "graph": graph,
@@ -295,5 +302,5 @@ COMMANDS: dict[str, Callable[[Any], None]] = {
     "doctor": doctor,
 }
 """The subcommands by name; each takes the parsed arguments."""
-SINGLE_PROCESS_COMMANDS = ("launch", "simulate", "export", "graph", "recommend", "dbench", "report")
+SINGLE_PROCESS_COMMANDS = ("launch", "job", "simulate", "export", "graph", "recommend", "dbench", "report")
 """Subcommands that rank 0 runs alone where a launcher has started several processes."""

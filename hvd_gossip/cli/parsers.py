@@ -16,6 +16,7 @@ from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, PositiveFloat,
 
 import hvd_gossip
 from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.cli.job_script import SCHEDULERS
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
 from hvd_gossip.dbench import papers
 from hvd_gossip.migrations.runs import current_options
@@ -125,6 +126,19 @@ def add_elastic_options(parser: Parser) -> None:
         metavar="SECONDS",
         help="elastic: least and most seconds after which a failed host is used again (default: never)",
     )
+
+
+def job_parser() -> Parser:
+    """Return the parser of `job`."""
+    parser = Parser(
+        description="Print a job script for this installation or container, for example: hvd-gossip job slurm_srun "
+        "python train.py > job.sh. Edit the settings at its top.",
+    )
+    parser.add_option("scheduler", choices=SCHEDULERS, help="batch system and launcher; mpirun needs no batch system")
+    parser.add_option(
+        "program", nargs=argparse.REMAINDER, help="what the job runs, with its arguments (default: hvd-gossip train)"
+    )
+    return parser
 
 
 def simulate_parser() -> Parser:
@@ -387,6 +401,7 @@ class ConfigFile(ActionConfigFile):
 SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "train": (train_parser, "train a model on all ranks of an MPI job"),
     "launch": (launch_parser, "start a job under Slurm, LSF, PBS or Flux, or without a scheduler"),
+    "job": (job_parser, "print a job script for Slurm, LSF, PBS or Flux"),
     "simulate": (simulate_parser, "train n replicas in one process, without MPI"),
     "export": (export_parser, "write the averaged model of a stored run"),
     "graph": (graph_parser, "show the degree, spectral gap and cost of graphs"),

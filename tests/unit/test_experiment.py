@@ -212,7 +212,7 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"implementations": {}}, "implementations must have at least one entry .* \\[\\]"),
+        ({"implementations": {}}, "implementations is missing"),
         ({"scales": [2, 2]}, "scales must have .* no duplicates, but got \\[2, 2\\]"),
         ({"scales": [0]}, "scales"),
         ({"scales": 4}, r"experiment.yaml: scales must be a list such as .*, but got 4"),

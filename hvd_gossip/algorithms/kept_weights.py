@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.overwrites import tracing
 from hvd_gossip.mixing.kernels.updates import subtract
-from hvd_gossip.mixing.writes import norms
+from hvd_gossip.utils.tensors import norms
 
 __all__ = ["STARTING_POINT", "KeptWeights", "has_custom_step"]
 

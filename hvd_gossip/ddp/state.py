@@ -20,12 +20,12 @@ from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.script_group import ScriptGroup
 from hvd_gossip.compression.base import all_finite
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.timer import Blocked, timer
 from hvd_gossip.utils.torch_internals import (
@@ -286,9 +286,9 @@ class Int4State:
         buckets = state.get("buckets", []) if list(state.get("share", ())) == network.share else []
         outline = repr([(bucket["members"], bucket["length"], bucket["age"]) for bucket in buckets])
         reports = group.allgather((bool(state), outline, network.share[0], checksums_of_sizes(buckets)))
-        have_state, outlines, places, checksums = zip(*reports, strict=True)
+        have_state, outlines, places, sums = zip(*reports, strict=True)
         self._means = {}
-        if len(set(outlines)) > 1 or len(set(zip(places, checksums, strict=True))) > len(set(places)):
+        if len(set(outlines)) > 1 or len(set(zip(places, sums, strict=True))) > len(set(places)):
             buckets = []
         if any(have_state) and not buckets and network.packed_depth is not None:
             self._tell_of_misfit("all ranks")
@@ -381,12 +381,12 @@ def tensors_of(parameters: Sequence[Any]) -> list[Tensor]:
 
 def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:
     """Return checksums of some parameters, or of this rank's shards of the parameters of some modules."""
-    return tuple(checksum(local_tensor(p) if hasattr(p, "device_mesh") else p) for p in tensors_of(parameters))
+    return tuple(checksums(local_tensor(p) if hasattr(p, "device_mesh") else p for p in tensors_of(parameters)))
 
 
 def checksums_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> tuple[int, ...]:
     sizes = [piece["sizes"] for bucket in buckets for piece in bucket["pieces"]]
-    return tuple(checksum(tensor) for tensor in sizes if tensor is not None)
+    return tuple(checksums(tensor for tensor in sizes if tensor is not None))
 
 
 def match_means(

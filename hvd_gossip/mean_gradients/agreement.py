@@ -24,8 +24,8 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
+from hvd_gossip.compression.fingerprints import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.edit_check import EditCheck
-from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Receiver, Reducer
 from hvd_gossip.mean_gradients.rounds import Rounds

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from functools import lru_cache, partial
+from functools import partial
 from itertools import compress, count, pairwise, repeat, starmap
 from operator import attrgetter, eq, ne
 from typing import NamedTuple
@@ -19,8 +19,9 @@ from torch import Tensor
 from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.layout import Layout
+from hvd_gossip.utils.tensors import is_packed
 
-__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "has_no_gaps", "is_packed", "scale_for"]
+__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "scale_for"]
 
 MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
@@ -351,16 +352,3 @@ def flat_view(gradient: Tensor) -> Tensor:
     if values.stride() != (1,):
         values = values.as_strided((values.numel(),), (1,))
     return as_real(values) if values.dtype.is_complex else values
-
-
-def is_packed(tensor: Tensor) -> bool:
-    """Return whether the values of a tensor fill one range of memory, in any order."""
-    if tensor.layout != torch.strided:
-        return False
-    return tensor.is_contiguous() or has_no_gaps(tensor.shape, tensor.stride())
-
-
-@lru_cache(maxsize=1024)
-def has_no_gaps(shape: torch.Size, strides: tuple[int, ...]) -> bool:
-    """Return whether a tensor with this shape and these strides fills one range of memory."""
-    return torch.empty_like(torch.empty_strided(shape, strides, device="meta")).stride() == strides

@@ -1,7 +1,6 @@
 """The rounding errors that a rank keeps for one bucket, in one vector for each piece and rounding.
 
-A loaded state may have been cut into other pieces, by another transport or release. Errors are therefore found by their
-positions in the bucket.
+A loaded state may have been cut into other pieces, so errors are found by their positions in the bucket.
 """
 
 from __future__ import annotations

@@ -349,7 +349,7 @@ class Reducer(Generic[SenderT]):
         }
 
     def adopt_loaded_buckets(self, world: World) -> None:
-        """Keep the buckets of a state from another release or transport. All ranks call this before the first round."""
+        """Cut the buckets as they were cut in the loaded state. All ranks call this before the first round."""
         state = self.loaded or {}
         has_same_ranks = "rank" in state and state["rank"][1] == world.size
         scale = state.get("scale", 1) if has_same_ranks else self.buckets.scale

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.buckets import is_packed
 from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.reducer import Reducer
+from hvd_gossip.utils.tensors import is_packed
 
 __all__ = ["TentativeMean", "copy_gradients"]
 

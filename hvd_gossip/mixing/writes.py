@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.base import Buffers, Mixer, assign, copies
-from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.tensors import norms
 
 __all__ = ["EarlyAverage", "Write", "WriteDetector", "has_same_bits", "repeat_average"]
 
@@ -196,11 +196,6 @@ def repeat_average(mixer: Mixer, x: Buffers, source: Buffers, slots: Sequence[Sl
     mixer.mix(x)
     if write:
         write.apply(x)
-
-
-def norms(tensors: Sequence[Tensor]) -> list[float]:
-    """Return the norm of each tensor; 16-bit floats are summed in float32, where they cannot overflow."""
-    return [float(torch.linalg.vector_norm(tensor, dtype=accumulation_dtype(tensor.dtype))) for tensor in tensors]
 
 
 def is_large(change: float, norm: float) -> bool:

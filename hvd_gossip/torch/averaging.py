@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import chain, groupby
+from itertools import chain
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.torch import batch_norm
@@ -30,7 +32,7 @@ from hvd_gossip.torch.engine.registry import (
     replacing,
 )
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
-from hvd_gossip.utils.checksums import checksum
+from hvd_gossip.utils.tensors import buckets_of, norms
 from hvd_gossip.utils.torch_internals import non_persistent_buffers, own_buffers
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -51,11 +53,8 @@ def named_averageable(model: nn.Module) -> dict[str, Tensor]:
     itself.
     """
     tensors = dict[str, Tensor](model.named_parameters())
-    for prefix, module in model.named_modules():
-        caches = non_persistent_buffers(module)
-        for name, buffer in module.named_buffers(prefix, recurse=False):
-            if name.rpartition(".")[2] not in caches:
-                tensors[name] = buffer
+    for prefix, _, name, buffer in buffer_places(model):
+        tensors[f"{prefix}.{name}" if prefix else name] = buffer
     names = {id(tensor): name for name, tensor in reversed(tensors.items())}
     return {name: t for name, t in tensors.items() if names[id(t)] == name and is_inexact(t)}
 
@@ -65,9 +64,8 @@ def averageable(model: nn.Module) -> list[Tensor]:
     return [unexpanded(local(tensor).detach()) for tensor in named_averageable(model).values()]
 
 
-def split_model(ranks: World, model: nn.Module) -> tuple[Parts, Constants]:
+def split_model(ranks: World, tensors: Mapping[str, Tensor]) -> tuple[Parts, Constants]:
     """Return the tensors that have to be averaged, and the constants; a shard is averaged with the same shards only."""
-    tensors = named_averageable(model)
     sharded = {name: tensor for name, tensor in tensors.items() if is_sharded(tensor)}
     plain, constants = split_constants(ranks, {name: t for name, t in tensors.items() if name not in sharded})
     parts = {ranks: plain}
@@ -83,12 +81,14 @@ def split_constants(ranks: World, tensors: Mapping[str, Tensor]) -> tuple[list[T
     The others are frozen parameters and buffers that are equal on all ranks. Their mean would cost as much as that of
     trained ones, and could round them or overflow.
     """
-    checksums = [-1 - ranks.rank if tensor.requires_grad else checksum(local(tensor)) for tensor in tensors.values()]
-    are_equal = ranks.are_same(checksums, "compare its frozen parameters and buffers")
-    different, constants = [], {}
-    for (name, tensor), number, is_equal in zip(tensors.items(), checksums, are_equal, strict=True):
-        if is_equal and not tensor.requires_grad:
-            constants[name] = (tensor, number)
+    frozen = {name: local(tensor) for name, tensor in tensors.items() if not tensor.requires_grad}
+    numbers = dict(zip(frozen, checksums(frozen.values()), strict=True))
+    are_equal = ranks.are_same(list(map(numbers.get, tensors)), "compare its frozen parameters and buffers")
+    different = []
+    constants = {}
+    for (name, tensor), is_equal in zip(tensors.items(), are_equal, strict=True):
+        if is_equal and name in frozen:
+            constants[name] = (tensor, numbers[name])
         else:
             different.append(unexpanded(local(tensor).detach()))
     return different, constants
@@ -101,15 +101,17 @@ def may_hold_statistics(tensor: Tensor) -> bool:
 
 
 @torch.no_grad()
-def replace_corrupt_buffers(ranks: World, model: nn.Module) -> None:
+def replace_corrupt_buffers(ranks: World, tensors: Mapping[str, Tensor]) -> None:
     """Give ranks on which a buffer is not finite the mean of the other ranks, so that it does not spoil the average.
 
     A bad batch corrupts BatchNorm's statistics in the forward pass, even if the script then skips its gradient.
     """
-    buffers = {name: unexpanded(t) for name, t in named_averageable(model).items() if may_hold_statistics(t)}
+    buffers = {name: unexpanded(t) for name, t in tensors.items() if may_hold_statistics(t)}
     if not buffers:
         return
-    are_corrupt = [not bool(buffer.isfinite().all()) for buffer in buffers.values()]
+    # The norm of finite values may overflow too.
+    sizes = zip(buffers.values(), norms(list(buffers.values())), strict=True)
+    are_corrupt = [not (math.isfinite(norm) or buffer.isfinite().all()) for buffer, norm in sizes]
     counts = ranks.allreduce_sum(are_corrupt, "compare its buffers")
     replaced = []
     for (name, buffer), is_corrupt, count in zip(buffers.items(), are_corrupt, counts, strict=True):
@@ -149,12 +151,14 @@ def take_means(ranks: World, parts: Parts, kept: Mapping[tuple[int, str, int], T
 @contextmanager
 def preventing_overflow(tensors: Iterable[Tensor], count: int) -> Iterator[None]:
     """Keep the values whose sum over so many ranks overflows inside. Scripts mask logits with the lowest float."""
+    dtypes = (torch.bfloat16, torch.float32, torch.float64)
+    wide = [tensor for tensor in tensors if tensor.layout == torch.strided and tensor.dtype in dtypes]
     kept = []
-    for tensor in tensors:
-        if tensor.layout == torch.strided and tensor.dtype in (torch.bfloat16, torch.float32, torch.float64):
-            is_huge = tensor.abs() > torch.finfo(tensor.dtype).max / count
-            if is_huge.any():
-                kept.append((tensor, is_huge, tensor[is_huge]))
+    for tensor, norm in zip(wide, norms(wide), strict=True):
+        limit = torch.finfo(tensor.dtype).max / count
+        if not norm <= limit:
+            is_huge = tensor.abs() > limit
+            kept.append((tensor, is_huge, tensor[is_huge]))
     yield
     for tensor, is_huge, values in kept:
         means = tensor[is_huge]
@@ -243,7 +247,8 @@ def temporary_mean(
     """Do what `averaged` does; with `keeps_writes`, a tensor that is written inside keeps its new values."""
     ranks = world.current()
     check_averageable(model, "hvd.averaged")
-    parts, constants = split_model(ranks, model)
+    tensors = named_averageable(model)
+    parts, constants = split_model(ranks, tensors)
     # Recalibration and forward passes change statistics and counters, which have to come back.
     counters = [norm.num_batches_tracked for norm in batch_norm.layers(model) if norm.num_batches_tracked is not None]
     frozen = {name: entry for name, entry in constants.items() if isinstance(entry[0], nn.Parameter)}
@@ -252,41 +257,44 @@ def temporary_mean(
     changed = [*chain(*parts.values()), *buffers, *counters, *kept.values()]
     own = [tensor.clone() for tensor in changed]
     places = [] if keeps_writes else list(buffer_places(model))
-    checksums: list[int] = []
+    entered: list[int] = []
     try:
-        replace_corrupt_buffers(ranks, model)
+        replace_corrupt_buffers(ranks, tensors)
         take_means(ranks, parts, kept)
         with parameters_restored():
             batch_norm.recalibrate(model, batches)
             if keeps_writes:
-                checksums = list(map(checksum, changed))
+                entered = checksums(changed)
             yield
     finally:
         reshard(model)
-        for held, name, buffer in places:
+        for _, held, name, buffer in places:
             # A forward pass may have assigned a new tensor. One of another shape is a cache that has grown.
             if name in held and getattr(held[name], "shape", None) == buffer.shape:
                 held[name] = buffer
+        leaving = checksums(changed) if entered else []
         with torch.no_grad():
             for index, (tensor, value) in enumerate(zip(changed, own, strict=True)):
-                if not checksums or checksum(tensor) == checksums[index]:
+                if not entered or leaving[index] == entered[index]:
                     tensor.copy_(value)
     if not keeps_writes:
         warn_of_changes(frozen)
 
 
-def buffer_places(model: nn.Module) -> Iterator[tuple[dict[str, Tensor | None], str, Tensor]]:
-    """Yield each persistent buffer with the dictionary that holds it, and its name there."""
-    for module in model.modules():
-        for name, buffer in module.named_buffers(recurse=False):
-            if name not in non_persistent_buffers(module):
-                yield own_buffers(module), name, buffer
+def buffer_places(model: nn.Module) -> Iterator[tuple[str, dict[str, Tensor | None], str, Tensor]]:
+    """Yield each persistent buffer, after its module's name, the dictionary that holds it, and its name there."""
+    for prefix, module in model.named_modules():
+        held = own_buffers(module)
+        for name, buffer in held.items():
+            if buffer is not None and name not in non_persistent_buffers(module):
+                yield prefix, held, name, buffer
 
 
 def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
     """Warn if one of these parameters no longer has its checksum."""
-    for name, (parameter, number) in frozen.items():
-        if checksum(local(parameter)) != number:
+    numbers = checksums(local(parameter) for parameter, _ in frozen.values())
+    for (name, (_, before)), now in zip(frozen.items(), numbers, strict=True):
+        if now != before:
             warn_user(
                 f"The frozen parameter {name!r} was changed inside hvd.averaged, which keeps no copy of it and cannot "
                 "restore it. Undo the change inside the block, or change a copy of the model."
@@ -314,7 +322,7 @@ def consensus_distance(model: nn.Module) -> float:
     square = torch.zeros((), dtype=torch.float64, device="cpu")
     shards = list(filter(is_sharded, model.parameters()))
     sharding = find_sharding(ranks, shards) if shards else None
-    for bucket in buckets_of(model.parameters()):
+    for bucket in buckets_of(model.parameters(), lambda p: (p.dtype, is_sharded(p)), BUCKET_LENGTH):
         peers = sharding.peers if sharding and is_sharded(bucket[0]) else ranks
         dtype = torch.complex128 if bucket[0].is_complex() else torch.float64
         vectors = [local(parameter).detach().flatten().to(bucket[0].device) for parameter in bucket]
@@ -325,20 +333,6 @@ def consensus_distance(model: nn.Module) -> float:
             # The mean over all ranks below must add up the shards of a replica.
             square += difference.abs().square().sum().cpu() * (ranks.size // peers.size)
     return float(allreduce.mean_(ranks, square).sqrt())
-
-
-def buckets_of(parameters: Iterable[Tensor]) -> list[list[Tensor]]:
-    """Group consecutive parameters of one kind, because each allreduce makes all ranks wait for each other."""
-    buckets: list[list[Tensor]] = []
-    for _, alike in groupby(parameters, lambda parameter: (parameter.dtype, is_sharded(parameter))):
-        room = -1
-        for parameter in alike:
-            if parameter.numel() > room:
-                buckets.append([])
-                room = BUCKET_LENGTH
-            buckets[-1].append(parameter)
-            room -= parameter.numel()
-    return buckets
 
 
 @torch.no_grad()
@@ -379,8 +373,9 @@ def merge(model: nn.Module, batches: Iterable[Any] | None = None) -> nn.Module:
     """
     ranks = world.current()
     check_averageable(model, "hvd.merge")
-    replace_corrupt_buffers(ranks, model)
-    parts, _ = split_model(ranks, model)
+    named = named_averageable(model)
+    replace_corrupt_buffers(ranks, named)
+    parts, _ = split_model(ranks, named)
     with ExitStack() as stack:
         for peers, tensors in parts.items():
             stack.enter_context(replacing(tensors, peers))

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from itertools import groupby
+
 import numpy as np
+import torch
 from torch import Tensor
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
-__all__ = ["as_array", "contiguous_values"]
+__all__ = ["as_array", "buckets_of", "contiguous_values", "has_no_gaps", "is_packed", "norms"]
 
 
 def as_array(tensor: Tensor) -> np.ndarray:
@@ -20,3 +26,43 @@ def as_array(tensor: Tensor) -> np.ndarray:
 def contiguous_values(tensor: Tensor) -> Tensor:
     """Return the tensor's values in contiguous memory; lazy conjugates and negatives are computed."""
     return tensor.detach().resolve_conj().resolve_neg().contiguous()
+
+
+def is_packed(tensor: Tensor) -> bool:
+    """Return whether the values of a tensor fill one range of memory, in any order."""
+    if tensor.layout != torch.strided:
+        return False
+    return tensor.is_contiguous() or has_no_gaps(tensor.shape, tensor.stride())
+
+
+@lru_cache(maxsize=1024)
+def has_no_gaps(shape: torch.Size, strides: tuple[int, ...]) -> bool:
+    """Return whether a tensor with this shape and these strides fills one range of memory."""
+    return torch.empty_like(torch.empty_strided(shape, strides, device="meta")).stride() == strides
+
+
+def norms(tensors: Sequence[Tensor]) -> list[float]:
+    """Return the L2 norm of each tensor, summed in at least float32. The host waits once per device and dtype."""
+    by_kind = defaultdict(list)
+    for index, tensor in enumerate(tensors):
+        by_kind[tensor.dtype, tensor.device].append(index)
+    found: dict[int, float] = {}
+    for (dtype, _), indices in by_kind.items():
+        members = [tensors[index] for index in indices]
+        values = torch._foreach_norm(members, dtype=torch.promote_types(dtype, torch.float32))
+        found.update(zip(indices, torch.stack(values).tolist(), strict=True))
+    return [found[index] for index in range(len(tensors))]
+
+
+def buckets_of(tensors: Iterable[Tensor], kind: Callable[[Tensor], object], length: int) -> list[list[Tensor]]:
+    """Group consecutive tensors of one kind into lists of at most this many values. A longer tensor stays alone."""
+    buckets: list[list[Tensor]] = []
+    for _, alike in groupby(tensors, kind):
+        room = -1
+        for tensor in alike:
+            if tensor.numel() > room:
+                buckets.append([])
+                room = length
+            buckets[-1].append(tensor)
+            room -= tensor.numel()
+    return buckets

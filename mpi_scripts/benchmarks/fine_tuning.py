@@ -26,10 +26,10 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.bench import methods
 from hvd_gossip.bench.workload import rate_factor
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.tasks.text import cross_entropy
 from hvd_gossip.utils.allocator import keep_freed_memory
-from hvd_gossip.utils.checksums import checksum
 
 MODEL = "distilbert/distilgpt2"
 ALONE = "alone"
@@ -88,13 +88,13 @@ def train(name: str, rows: Tensor, steps: int, rate: float) -> tuple[float, floa
     training.finish()
     dist.barrier()
     seconds = (time.perf_counter() - start) / (steps - UNTIMED_STEPS)
-    checksums = [None] * size
-    dist.all_gather_object(checksums, tuple(map(checksum, model.parameters())))
+    replicas = [None] * size
+    dist.all_gather_object(replicas, tuple(checksums(model.parameters())))
     with nullcontext() if name in WITHOUT_MPI else hvd.averaged(model), torch.no_grad():
         test = rows[rank:TEST_SEQUENCES:size]
         loss = cross_entropy(model(test[:, :-1]), test[:, 1:])
     dist.all_reduce(loss)
-    return seconds, loss.item() / size, len(set(checksums)) == 1
+    return seconds, loss.item() / size, len(set(replicas)) == 1
 
 
 def main() -> None:

@@ -26,6 +26,7 @@ from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import staging, torch_group
 from hvd_gossip.compression import few_bits, four_bits
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.kernels import updates
@@ -34,7 +35,6 @@ from hvd_gossip.sim import Simulator
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.train.backends.computation import autocast, choose_precision, store_channels_last
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.checksums import checksum
 
 Verdicts = Iterator[tuple[str, bool, str]]
 """What was checked, whether it holds on this rank, and what was seen."""
@@ -441,7 +441,7 @@ def cost_of_steps(way: methods.Method, device: torch.device, uses_ddp: bool, bac
         outside = (total - free - torch.cuda.memory_reserved()) / 1e6
         memory = f"peak memory {copies:.2f} copies of the model, and {outside:.0f} MB outside of PyTorch's allocator"
     training.finish()
-    are_equal = worlds.current().is_same(list(map(checksum, model.parameters())), "compare its parameters")
+    are_equal = worlds.current().is_same(checksums(model.parameters()), "compare its parameters")
     if uses_ddp:
         dist.destroy_process_group()
     return timing.median, memory, are_equal

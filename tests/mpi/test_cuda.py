@@ -346,7 +346,7 @@ def test_the_trainer_gives_the_records_of_cpus(here, cuda, folder, monkeypatch, 
     if entry == "allreduce":
         assert runs.read(folder / "cuda").label == "allreduce (nccl)"
         # No step checks the gradients for edits.
-        assert not [line for line in cuda.waits if line.startswith("mean_gradients/edits.py")]
+        assert not [line for line in cuda.waits if line.startswith("compression/fingerprints.py")]
     assert len(records) == 2
     if entry != "adpsgd":
         expected = trained("cpu", allreduce_backend="mpi")

@@ -165,7 +165,11 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
             )
             waits.append(cuda.waits.copy())
     # The first broadcast checks the optimizer of the earlier run, and PyTorch waits while it recomputes statistics.
-    added = [line for line in waits[1] - waits[0] if not re.match(r"utils/checksums|utils/batches\S* __float__", line)]
+    added = [
+        line
+        for line in waits[1] - waits[0]
+        if not re.match(r"compression/fingerprints|utils/batches\S* __float__", line)
+    ]
     assert waits[0] and not added, added
     assert torch.backends.cudnn.benchmark and matmul == ["high", "high"]
 

@@ -20,8 +20,8 @@ import torch
 from kernel_choice import use_kernels
 
 from hvd_gossip.compression import few_bits, four_bits
+from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
 from hvd_gossip.compression.four_bits import cpu
-from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mixing.kernels import segments, updates
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 
@@ -272,3 +272,23 @@ def test_a_fingerprint_notices_edits_that_keep_the_sum_of_the_bits(length, name,
     values = torch.stack([row, -row])
     changed = [values, -values, values.flip(1), values.roll(1), values.view(-1, 2).t()]
     assert len(set(read_fingerprints(take_fingerprints(changed)))) == len(changed)
+
+
+@pytest.mark.parametrize("name", ["c", "triton", "operators"])
+@pytest.mark.parametrize("dtype", [torch.bool, torch.uint8, torch.float8_e5m2, torch.int64, torch.half, torch.cfloat])
+def test_checksums_follow_the_values_and_not_the_layout(dtype, name, monkeypatch):
+    use(name, monkeypatch)
+    values = torch.arange(15).view(3, 5).to(dtype)
+    changed = values.clone()
+    changed[-1, -1] = values[0, 0]
+    first, transposed, other, *rest = checksums([values, values.T.contiguous().T, changed, values[:0], values[1, 1]])
+    assert first == transposed
+    assert len({first, other, *rest}) == 4
+
+
+def test_the_checksum_of_a_sparse_tensor_needs_no_dense_copy():
+    places = ([[1], [2]], [[1], [2]], [[2], [1]])
+    sparse = [torch.sparse_coo_tensor(at, [1.0], (1 << 20, 1 << 20), check_invariants=True) for at in places]
+    first, same, moved, scaled = checksums([*sparse, 2 * sparse[0]])
+    assert first == same
+    assert len({first, moved, scaled}) == 3

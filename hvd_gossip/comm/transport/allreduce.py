@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from itertools import zip_longest
+from operator import attrgetter
 
 import torch
 from torch import Tensor
@@ -20,12 +20,15 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils.profiling import profiled
-from hvd_gossip.utils.tensors import as_array
+from hvd_gossip.utils.tensors import as_array, buckets_of
 
 __all__ = ["Sums", "mean_", "mean_buffers", "means_", "sum_"]
 
 CHUNK_BYTES = 64 << 20
 """Bytes reduced in one call."""
+LINK_BUCKET_LENGTH = 16 << 20
+NODE_BUCKET_LENGTH = 1 << 20
+"""Values that are averaged together. Between nodes, they have to fill a link. On one node, they stay in the cache."""
 MAX_NONBLOCKING_BYTES = 64 << 10
 """Bytes up to which a nonblocking allreduce takes no longer than a blocking one."""
 MIN_SLICE_BYTES = 16 << 10
@@ -69,20 +72,15 @@ def mean_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES, operatio
 
 
 def means_(world: World, tensors: Sequence[Tensor]) -> None:
-    """Do `mean_` for floating-point tensors; between nodes many at once, for a small one does not fill a link."""
-    bucket: list[Tensor] = []
-    for tensor, following in zip_longest(tensors, tensors[1:]):
-        bucket.append(tensor)
-        is_alike = following is not None and (following.dtype, following.device) == (tensor.dtype, tensor.device)
-        if world.latency and is_alike and sum(t.nbytes for t in (*bucket, following)) <= CHUNK_BYTES:
-            continue
+    """Do `mean_` for floating-point tensors, many at once, because each sum makes all ranks wait for each other."""
+    length = LINK_BUCKET_LENGTH if world.latency else NODE_BUCKET_LENGTH
+    for bucket in buckets_of(tensors, attrgetter("dtype"), length):
         if len(bucket) == 1:
-            mean_(world, tensor)
-        else:
-            means = mean_(world, torch.cat([t.flatten() for t in bucket])).split([t.numel() for t in bucket])
-            for member, mean in zip(bucket, means, strict=True):
-                member.copy_(mean.view(member.shape))
-        bucket = []
+            mean_(world, bucket[0])
+            continue
+        joined = torch.cat([tensor.flatten().to(bucket[0].device) for tensor in bucket])
+        means = mean_(world, joined).split([tensor.numel() for tensor in bucket])
+        torch._foreach_copy_(bucket, list(map(Tensor.view_as, means, bucket)))
 
 
 def reduced(

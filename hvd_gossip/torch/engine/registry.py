@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from operator import ne
 
 import torch
 from torch import Tensor, nn
@@ -19,10 +20,10 @@ from torch import Tensor, nn
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.torch.engine.mixing.pending_work import finish_averages
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
-from hvd_gossip.utils.checksums import checksum
 
 __all__ = [
     "are_parameters_averaged",
@@ -141,9 +142,9 @@ def cancel_exchanges() -> None:
 def replacing(tensors: Sequence[Tensor], ranks: World | None = None) -> Iterator[None]:
     """Let these ranks, or all, overwrite tensors inside; those that change on any rank count as replaced on all."""
     runners = [] if _is_restored else active_runners()
-    before = [checksum(tensor) if runners else None for tensor in tensors]
+    before = checksums(tensors) if runners else []
     yield
-    flags = [old is None or checksum(tensor) != old for tensor, old in zip(tensors, before, strict=True)]
+    flags = list(map(ne, checksums(tensors), before)) if runners else [True] * len(tensors)
     counts = (ranks or world.current()).allreduce_sum(flags, "tell which of its parameters have changed")
     for runner in runners:
         runner.declare_replaced([tensor for tensor, count in zip(tensors, counts, strict=True) if count])

@@ -63,10 +63,7 @@ def shard_like(parameter: Any, value: Any) -> Any:
     """
     if is_sharded(value):
         if value.device_mesh.size() > 1:
-            raise collective_error(
-                "The checkpoint holds only rank 0's shard of the model, because an earlier release did not gather "
-                "the others. Training cannot be resumed from it."
-            )
+            raise collective_error("The checkpoint holds only rank 0's shard of the model, so training cannot resume.")
         value = value.to_local()
     if not is_sharded(parameter) or not isinstance(value, Tensor) or value.dim() == 0:
         return value

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
@@ -36,7 +37,6 @@ from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, t
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, tensors_of
-from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.model_state import Snapshot
 from hvd_gossip.utils.seeding import seed_python
 from hvd_gossip.utils.torch_internals import BatchNorm
@@ -224,7 +224,7 @@ def warn_of_own_generator(task: Task, config: TrainConfig) -> None:
     """Warn if the same seeds give two different training batches."""
     size = min(len(task.train), max(TRIAL_SAMPLES, config.data.batch_size or 1))
     batches = [tensors_of(training_batch(task, size, torch.device("cpu"))) for _ in range(2)]
-    first, second = ([checksum(tensor) for tensor in batch if not tensor.is_nested] for batch in batches)
+    first, second = (checksums(tensor for tensor in batch if not tensor.is_nested) for batch in batches)
     if first != second:
         warnings.warn(
             f"task {config.task}: the dataset, collate_fn or augment has a random generator or other state of its own. "

@@ -13,9 +13,8 @@ from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.notices import how_to_gossip
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
 from hvd_gossip.torch.engine.replica_copy import copy_replica
-from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import version_of
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -74,18 +73,18 @@ class EqualReplicas:
         is_first = self._steps < FIRST_CHECKS
         if not (may_differ or is_first or self._steps % CHECKED_EVERY == 0):
             return step_count
-        values = (step_count, *map(checksum, parameters))
+        values = (step_count, *checksums(parameters))
         has_written = any(self._count_writes(parameters))
         own = (hash(values), step_count, self.loaded_steps, has_written, self._states_differ)
-        checksums, counts, loaded_steps, have_written, states_differ = zip(*self._world.allgather(own), strict=True)
+        hashes, counts, loaded_steps, have_written, states_differ = zip(*self._world.allgather(own), strict=True)
         self._states_differ = False
         self.loaded_steps = 0
-        if len(set(checksums)) == 1 and len(set(loaded_steps)) == 1 and not any(states_differ):
+        if len(set(hashes)) == 1 and len(set(loaded_steps)) == 1 and not any(states_differ):
             self._pause = 0
             return step_count
         # What a script has loaded or written counts, and shows as a counted write or else as the rarest replica.
-        frequency = Counter(checksums)
-        root = min(range(len(counts)), key=lambda r: (-loaded_steps[r], not have_written[r], frequency[checksums[r]]))
+        frequency = Counter(hashes)
+        root = min(range(len(counts)), key=lambda r: (-loaded_steps[r], not have_written[r], frequency[hashes[r]]))
         if is_first:
             root = loaded_steps.index(max(loaded_steps))
         copy_replica(self._world, optimizer, parameters, root)

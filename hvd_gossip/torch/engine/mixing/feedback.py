@@ -15,12 +15,12 @@ from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.torch.engine.base import Closure
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
 from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
 from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
-from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import (
     has_step_hooks,
     register_first_post_hook,
@@ -192,8 +192,7 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     anchor = state.get("anchor") or {}
     counters = [bool(squares.get("delayed") or "packed" in squares), anchor.get("restarts"), anchor.get("wants_exact")]
     tensors = [*anchor.get("vectors", ()), *anchor.get("sizes", ())]
-    checksums = [checksum(tensor) for tensor in tensors]
-    return [loop, pending, state["controller"], state["gains"], state["clipping"], counters, checksums]
+    return [loop, pending, state["controller"], state["gains"], state["clipping"], counters, checksums(tensors)]
 
 
 @contextmanager

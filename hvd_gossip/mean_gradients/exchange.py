@@ -61,6 +61,7 @@ class Network:
 
     Attributes:
         teams: this rank's group in each stage, up to the first in which it owns no slice.
+        remote_peers: how many members of each of these groups are on other nodes.
         peers: the most ranks that any rank exchanges with.
         factors: the factor of the sums in each stage.
         dtype: the 16-bit format of all stages, or None.
@@ -85,6 +86,7 @@ class Network:
     ) -> None:
         self.size = len(nodes)
         self.node_count = len(set(nodes))
+        is_remote = [node != nodes[rank] for node in nodes]
         nodes = () if compression is INT4 else tuple(nodes)
         plan = stages(self.size, nodes)
         self.has_node_stage = 1 < len(set(nodes)) < self.size
@@ -96,6 +98,7 @@ class Network:
         self.traffic = traffic
         self.backend = backend
         self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi, self.has_node_stage)
+        self.remote_peers = [sum(is_remote[peer] for peer in team.ranks) for team in self.teams]
         self.peers = sum(max(map(len, stage.groups)) - 1 for stage in plan)
         if is_packed:
             backend.connect([team.group for team in self.teams])
@@ -264,7 +267,9 @@ class BucketMean:
     def count(self, depth: int, sent: Tensor, own: Tensor) -> None:
         """Add a piece to the traffic, given all that this rank has encoded and the slice that it owns."""
         others = self.network.teams[depth].group.size - 1
-        self.network.traffic.bytes += sent.nbytes + (others - 1) * own.nbytes
+        nbytes = sent.nbytes + (others - 1) * own.nbytes
+        self.network.traffic.bytes += nbytes
+        self.network.traffic.inter_node_bytes += nbytes * self.network.remote_peers[depth] // max(others, 1)
         self.network.traffic.messages += 2 * others
 
     def state_of(self, key: str, first_block: int, blocks: int, device: torch.device) -> tuple[Tensor, Tensor]:

@@ -11,11 +11,12 @@ from torch import Tensor
 
 from hvd_gossip.compression import four_bits
 from hvd_gossip.compression.base import all_finite
+from hvd_gossip.graphs.topologies.cliques import Nodes
 from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.mixing.matrix import ExactMeanMixer
-from hvd_gossip.mixing.packed_means import stages
+from hvd_gossip.mixing.packed_means import inter_node_share, stages
 
 __all__ = ["FourBitMixer"]
 
@@ -33,6 +34,11 @@ class FourBitMixer(ExactMeanMixer):
         self._sizes: list[Tensor] = []
         self._age = 0
         self._errors: dict[tuple[int, ...], Tensor] = {}
+        self._inter_node_share = 1.0
+
+    def place_on(self, nodes: Nodes) -> None:
+        """Count the traffic of replicas on these nodes, instead of one replica on each node."""
+        self._inter_node_share = inter_node_share(self.size, (), nodes)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().mix(buffers)
@@ -62,7 +68,7 @@ class FourBitMixer(ExactMeanMixer):
         for stage in self._stages:
             sums = [sum_of_rows(rows[group[0] : group[-1] + 1], factor_of(stage)) for group in stage.groups]
             rows = torch.stack(sums).to(FIRST_DTYPE)
-        self.traffic.count_allreduce(rows[0], self.size)
+        self.traffic.count_allreduce(rows[0], self.size, inter_node_share=self._inter_node_share)
         return rows[0]
 
     def _average_packed(self, index: int, rows: Tensor) -> Tensor:
@@ -82,7 +88,7 @@ class FourBitMixer(ExactMeanMixer):
                 total, self._errors[key] = four_bits.add_up(parts, factor_of(stage), self._errors_of(key, sizes), sizes)
                 vectors.append(total)
         mean = four_bits.unpack(vectors[0], sizes, age=self._age)
-        self.traffic.count_allreduce(vectors[0], self.size)
+        self.traffic.count_allreduce(vectors[0], self.size, inter_node_share=self._inter_node_share)
         return mean
 
     def _errors_of(self, key: tuple[int, ...], sizes: Tensor) -> Tensor:

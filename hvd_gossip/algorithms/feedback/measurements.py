@@ -182,7 +182,9 @@ class Measurements:
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(self._measurement.lengths)
         length = sampler.length + stacked.shape[2] * self._measurement.has_momenta
-        traffic.bytes += 2 * (size - 1) * length * stacked.element_size() // size
+        sent = 2 * (size - 1) * length * stacked.element_size() // size
+        traffic.bytes += sent
+        traffic.allreduce_bytes += sent
         traffic.messages += (size - 1).bit_length()
 
         def contribution() -> np.ndarray:

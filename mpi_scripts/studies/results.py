@@ -1,42 +1,76 @@
-"""The CSV file of a study: one row for each run, which the command in its last column repeats."""
+"""The CSV files of the studies, which have one row for each run."""
 
 from __future__ import annotations
 
 import csv
 import math
+from collections.abc import Sequence
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+STUDIES = Path(__file__).resolve().parent
+ROOT = STUDIES.parents[1]
 PAGES = ROOT / "docs" / "studies"
-SEEDS = (1, 2, 3, 4, 5)
 TUNING_SEED = 0
-"""None of the others: a setting that is chosen by a seed's luck would flatter that seed."""
+"""No reported run uses it, because a setting that is chosen by a seed's luck would flatter that seed."""
 
 Row = dict[str, str]
 
 
-class Results:
-    """The rows of a file by their commands.
+class Records:
+    """The stored runs of a DBench file.
 
     Args:
-        name: of the file, without folder and suffix.
-        folder: where it is, or will be.
+        name: the file's study and name without a suffix, such as `fashion/n96`.
+        folder: the folder that contains the studies.
     """
 
-    def __init__(self, name: str, folder: Path = PAGES) -> None:
+    def __init__(self, name: str, folder: Path = STUDIES) -> None:
         self.path = folder / f"{name}.csv"
-        lines = self.path.read_text().splitlines() if self.path.exists() else []
-        self.rows: dict[str, Row] = {row["command"]: row for row in csv.DictReader(lines)}
+        self.rows = read(self.path)
+
+    def get(self, implementation: str) -> list[Row]:
+        """Return the rows of an implementation, if any. Its name may be written with commas and spaces."""
+        name = implementation.replace(",", "").replace(" ", "_")
+        return [row for row in self.rows if row["implementation"] == name]
+
+    def __getitem__(self, implementation: str) -> list[Row]:
+        if rows := self.get(implementation):
+            return rows
+        raise SystemExit(f"{self.path} lacks the runs of {implementation}. Write it with mpi_scripts.studies.store.")
+
+
+class Results:
+    """The stored runs of a study that has its own script, by the commands that repeat them.
+
+    Args:
+        name: the file's study and name without a suffix, such as `kinds/runs`.
+        folder: the folder that contains the studies.
+    """
+
+    def __init__(self, name: str, folder: Path = STUDIES) -> None:
+        self.path = folder / f"{name}.csv"
+        self.rows = {row["command"]: row for row in read(self.path)}
 
     def add(self, key: str, values: dict[str, object]) -> None:
-        """Add the row of a command, and write the file anew."""
+        """Add the row of a command, and rewrite the file."""
         self.rows[key] = {name: cell(value) for name, value in values.items()} | {"command": key}
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        with (new := self.path.with_suffix(".new")).open("w", newline="") as file:
-            writer = csv.DictWriter(file, list(self.rows[key]), lineterminator="\n")
-            writer.writeheader()
-            writer.writerows(self.rows.values())
-        new.replace(self.path)
+        write(self.path, list(self.rows.values()))
+
+
+def read(path: Path) -> list[Row]:
+    """Return the rows of a file, or none if it does not exist."""
+    return list(csv.DictReader(path.read_text().splitlines())) if path.exists() else []
+
+
+def write(path: Path, rows: Sequence[Row]) -> None:
+    """Replace a file atomically."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    new = path.with_suffix(".new")
+    with new.open("w", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[-1]), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
+    new.replace(path)
 
 
 def cell(value: object) -> str:

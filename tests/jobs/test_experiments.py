@@ -1,4 +1,4 @@
-"""The experiments at a small size: they run, plot, and show the effect that they are about."""
+"""The studies of non-IID data at a small size: they run, plot, and show the effect that they are about."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.exhaustive
 
 def experiment(name: str, *options: str) -> list[list[str]]:
     """Return the columns of each line that an experiment prints below its heading."""
-    command = [sys.executable, ROOT / "mpi_scripts" / "experiments" / f"{name}.py", *options]
+    command = [sys.executable, ROOT / "mpi_scripts/studies/non_iid" / f"{name}.py", *options]
     job = subprocess.run(command, capture_output=True, text=True, timeout=3 * LIMIT, check=False)
     assert job.returncode == 0, job.stderr
     return [re.split(r"\s{2,}", line.strip()) for line in job.stdout.splitlines()[2:]]

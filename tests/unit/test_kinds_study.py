@@ -7,12 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 
-sys.path.append(str(Path(__file__).parents[2] / "mpi_scripts" / "studies"))
-import kinds_page
-import kinds_runs
-import kinds_study
-from model_kinds import KINDS, Lion
-from results import Results, number
+sys.path.append(str(Path(__file__).parents[2]))
+from mpi_scripts.studies.kinds import compare, runs as kinds_runs
+from mpi_scripts.studies.kinds.models import KINDS, Lion
+from mpi_scripts.studies.pages import kinds as kinds_page
+from mpi_scripts.studies.results import Results, number
 
 
 @pytest.fixture
@@ -27,8 +26,8 @@ def tiny(monkeypatch):
 def test_the_table_shows_the_stored_runs_at_the_best_rate_of_allreduce(tiny, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(kinds_runs, "TOLERANCE", 100)
     arguments = ["--kinds", tiny, "--out", str(tmp_path)]
-    kinds_study.main([*arguments, "--save"])
-    rows = Results("kinds", tmp_path).rows.values()
+    compare.main([*arguments, "--save"])
+    rows = Results("kinds/runs", tmp_path).rows.values()
     best = min((row for row in rows if row["seed"] == "0"), key=lambda row: number(row, "loss"))
     losses = {(row["algorithm"], row["seed"]): number(row, "loss") for row in rows}
     excess = sum(100 * (losses["int4", seed] / losses["allreduce", seed] - 1) for seed in "123") / 3
@@ -42,10 +41,10 @@ def test_the_table_shows_the_stored_runs_at_the_best_rate_of_allreduce(tiny, tmp
     assert summary[3] == line[6].split()[0]
 
     capsys.readouterr()
-    kinds_study.main([*arguments, "--seeds", "1"])
+    compare.main([*arguments, "--seeds", "1"])
     [printed] = capsys.readouterr().out.splitlines()
     assert printed.endswith("int4"), "allreduce must not run again"
-    kinds_study.main([*arguments, "--save", "--resume"])
+    compare.main([*arguments, "--save", "--resume"])
     assert not capsys.readouterr().out
     assert len(tables["more seeds"]) == 1
 
@@ -58,8 +57,8 @@ def test_a_setting_outside_the_tolerance_gets_more_seeds_and_a_higher_rate(tiny,
         values = {"kind": run.kind, "n": run.replicas, "steps": run.steps, "algorithm": run.algorithm}
         return values | {"first_loss": 2.0, "loss": loss, "bytes": 1, "cpu_seconds": 0}
 
-    monkeypatch.setattr(kinds_study, "train", train)
-    kinds_study.main(["--kinds", tiny, "--out", str(tmp_path), "--save"])
+    monkeypatch.setattr(compare, "train", train)
+    compare.main(["--kinds", tiny, "--out", str(tmp_path), "--save"])
     _, line = kinds_page.tables(tmp_path)["more seeds"]
     # Three seeds at -5 % and nine at +3 %; 1 % of the learning rate is 0.0008.
     # The standard error is 1.04, and the 95 % interval of twelve seeds is 2.2 times as wide.

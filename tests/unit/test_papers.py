@@ -13,7 +13,7 @@ from hvd_gossip.dbench import experiment_file, papers, runs, tuning
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAPERS = ROOT / "mpi_scripts/papers"
+PAPERS = ROOT / "mpi_scripts/studies/papers"
 FULL_SIZE = {
     "dbench_resnet20": (75, 96),
     "dbench_densenet100": (75, 96),
@@ -39,10 +39,10 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("path", sorted(PAPERS.glob("study/*.yaml")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", sorted(PAPERS.glob("*.yaml")), ids=lambda path: path.stem)
 def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
-    folder = PAPERS / "study/results" / path.stem
+    folder = PAPERS / path.stem
     copy = tmp_path / path.name
     copy.write_text(path.read_text().replace(f"folder: runs/{path.stem}", f"folder: {folder}"))
     experiment = experiment_file.read(copy)
@@ -53,9 +53,9 @@ def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch
 
 
 def test_the_study_of_batches_is_tuned_and_its_table_is_in_the_manual():
-    publish = runpy.run_path(str(PAPERS / "study/publish.py"))
+    publish = runpy.run_path(str(PAPERS / "publish.py"))
     reports = publish["load"]()
-    assert {f"batch_{size}" for size in reports} == {path.stem for path in PAPERS.glob("study/batch_*.yaml")}
+    assert {f"batch_{size}" for size in reports} == {path.stem for path in PAPERS.glob("batch_*.yaml")}
     # A best learning rate at the end of its grid would be listed here, as would a missing dispersion.
     assert [data.missing for data in reports.values()] == [[]] * len(reports)
     lines = [" ".join(line.split()) for line in (ROOT / "docs/studies/papers.rst").read_text().splitlines()]
@@ -69,7 +69,7 @@ def test_the_study_of_batches_is_tuned_and_its_table_is_in_the_manual():
 def test_the_manual_shows_every_recorded_run_of_the_study(study, metric, form):
     rows = [" ".join(line.split()) for line in (ROOT / "docs/studies/papers.rst").read_text().splitlines()]
     methods = {}
-    for path in sorted(PAPERS.glob(f"study/results/{study}/*/metrics.jsonl")):
+    for path in sorted(PAPERS.glob(f"{study}/*/metrics.jsonl")):
         records = [json.loads(line) for line in path.read_text().splitlines()]
         methods.setdefault(path.parent.name.rpartition("-s")[0], []).append(records)
     assert methods

@@ -1,94 +1,96 @@
-"""The studies: searches find the best setting, rows repeat, and the pages say what the rows do."""
+"""The studies: their records belong to their DBench files, and the pages say what the records do."""
 
 import math
-import shlex
 import sys
 from pathlib import Path
 
 import pytest
 import torch
+import yaml
 from torch import nn
 
 from hvd_gossip.cli.main import main
+from hvd_gossip.dbench import experiment_file, tuning
 
-ROOT = Path(__file__).parents[2]
-sys.path.append(str(ROOT / "mpi_scripts" / "studies"))
-import designs  # noqa: E402
-import pages  # noqa: E402
-import simulate  # noqa: E402
-from results import PAGES, SEEDS, Results, number  # noqa: E402
-from small_acoustic import UnrolledBLSTM  # noqa: E402
-from small_fashion import DEBIAN  # noqa: E402
+sys.path.append(str(Path(__file__).parents[2]))
+from mpi_scripts.studies import store
+from mpi_scripts.studies.fashion.small_fashion import DEBIAN
+from mpi_scripts.studies.pages import __main__ as pages, scale
+from mpi_scripts.studies.results import PAGES, ROOT, STUDIES, Records, number
+from mpi_scripts.studies.speech.small_acoustic import UnrolledBLSTM
+
+EXPERIMENTS = sorted(
+    f"{study}/{path.stem}" for study in ("fashion", "speech", "characters") for path in (STUDIES / study).glob("*.yaml")
+)
+TUNED = [name for name in EXPERIMENTS if not name.endswith(("_tuning", "cnn"))]
 
 
 @pytest.mark.parametrize("name", pages.MODULES)
 def test_the_tables_of_a_page_are_those_of_its_rows(name):
-    tables = pages.MODULES[name].tables(PAGES)
+    tables = pages.MODULES[name].tables(STUDIES)
     files = pages.render(name, tables)
-    assert {path: path.read_text() for path in files} == files, "run mpi_scripts/studies/pages.py"
+    assert {path: path.read_text() for path in files} == files, f"run python -m mpi_scripts.studies.pages {name}"
     page, *linked = files
     assert files[page].count(".. table of") + len(linked) == len(tables)
     assert set(PAGES.glob(f"tables/{name}_*")) == set(linked)
 
 
-@pytest.mark.parametrize("kept", [(), ("validation",)])
-@pytest.mark.parametrize("name", designs.STUDIES)
-def test_a_page_says_what_to_do_when_rows_are_missing(tmp_path, name, kept):
-    for file in (f"{stem}.csv" for stem in designs.STUDIES[name][0]):
-        header, *rows = (PAGES / file).read_text().splitlines()
-        (tmp_path / file).write_text("\n".join([header, *(row for row in rows if any(word in row for word in kept))]))
-    with pytest.raises(SystemExit, match=r"lacks runs of .* or run simulate\.py"):
+@pytest.mark.parametrize("name", ["scale", "ada", "gap", "default"])
+def test_a_page_says_what_to_do_when_rows_are_missing(tmp_path, name):
+    with pytest.raises(SystemExit, match=r"lacks the runs of .* mpi_scripts\.studies\.store"):
         pages.MODULES[name].tables(tmp_path)
 
 
 def test_all_rows_fit_into_two_megabytes():
-    assert 0 < sum(path.stat().st_size for path in PAGES.glob("*.csv")) < 2e6
+    assert 0 < sum(path.stat().st_size for path in STUDIES.glob("*/*.csv")) < 2e6
+
+
+@pytest.mark.parametrize("name", EXPERIMENTS)
+def test_the_records_are_the_runs_of_their_dbench_file(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    specs = tuning.current_specs(experiment_file.load(STUDIES / f"{name}.yaml"))
+    assert [row["run"] for row in Records(name).rows] == [spec.name for spec in specs]
+
+
+@pytest.mark.parametrize("name", TUNED)
+def test_each_tuned_learning_rate_has_the_lowest_validation_loss_and_lies_inside_its_grid(name):
+    records, tried = Records(name), Records(f"{name}_tuning")
+    assert tried["allreduce"]
+    for implementation in {row["implementation"] for row in records.rows}:
+        if rows := tried.get(implementation):
+            best = min(rows, key=lambda row: number(row, "loss", math.inf))
+            assert best not in (rows[0], rows[-1])
+            assert {row["rate"] for row in records[implementation]} == {best["rate"]}
+
+
+def test_all_graphs_have_runs_at_the_learning_rate_of_allreduce():
+    _, common = scale.read(STUDIES)
+    assert all(rows[0]["rate"] == common["allreduce", n][0]["rate"] for (_, n), rows in common.items())
 
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not Path(DEBIAN).exists(), reason="Debian's package dataset-fashion-mnist is not installed")
-def test_the_command_of_a_row_repeats_it(tmp_path, monkeypatch):
-    run = designs.short_trial("exponential")[0]
-    stored = Results("fashion").rows[run.command]
+def test_dbench_repeats_a_stored_run(tmp_path, monkeypatch):
+    name = "exponential_0.0125"
+    values = yaml.safe_load((STUDIES / "fashion/cnn.yaml").read_text())
+    values |= {"implementations": {name: values["implementations"][name]}, "seeds": [1]}
+    file = tmp_path / "fashion/cnn.yaml"
+    file.parent.mkdir()
+    file.write_text(yaml.safe_dump(values))
     (tmp_path / "mpi_scripts").symlink_to(ROOT / "mpi_scripts")
     monkeypatch.chdir(tmp_path)
-    main(shlex.split(stored["command"])[2:])
-    found = simulate.row_of(run)
-    assert (found["steps"], found["bytes"]) == (number(stored, "steps"), number(stored, "bytes"))
+    with pytest.raises(SystemExit, match="is not finished"):
+        store.store(file, tmp_path)
+    main(["dbench", str(file)])
+    store.store(file, tmp_path)
+    [found] = Records("fashion/cnn", tmp_path).rows
+    stored = Records("fashion/cnn")[name][0]
+    assert list(found) == list(stored)
+    assert all(found[column] == stored[column] for column in ("run", "steps", "bytes"))
     # Other processors round differently; at this low rate that hardly grows.
-    assert [found["loss"], found["gini"]] == pytest.approx([number(stored, "loss"), number(stored, "gini")], rel=0.03)
-
-
-@pytest.mark.parametrize("best", [-9, -2, 0, 1, 6])
-def test_the_search_ends_at_the_best_rate_with_worse_ones_on_both_sides(tmp_path, best):
-    first = designs.Run("ring", "--graph ring", 4, 0)
-    # Each turn reads the file anew, as a study that was interrupted does.
-    while (found := designs.search(results := Results("planted", tmp_path), first, is_fine=True)).best is None:
-        for run in found.tried:
-            results.add(run.command, {"loss": math.nan if run.level > best + 2 else float(abs(run.level - best))})
-    assert found.best.level == best and {best - 1, best + 1} < {run.level for run in found.tried}
-    assert all(("--data.validation" in run.command) == (run.seed not in SEEDS) for run in found.runs())
-
-
-@pytest.mark.parametrize("equal", [0.005, 0.0105, 0.0125, 0.03])
-def test_ada_by_feedback_gets_the_target_that_comes_closest_to_the_bytes_of_ada(tmp_path, equal):
-    results, ada = Results("planted", tmp_path), designs.Run("Ada", "--graph ada", 96, 3)
-    results.add(ada.command, {"bytes": 1.0})
-    while (found := designs.feedback_search(results, "Ada by feedback", ada)).best is None:
-        results.add(found.tried[-1].command, {"bytes": equal / float(found.tried[-1].options.split("=")[-1])})
-    assert number(results.rows[found.best.command], "bytes") == pytest.approx(1, rel=0.05)
-    assert {run.rate for run in found.tried} == {ada.rate}
-    assert len({run.folder for run in found.runs()}) == len(found.runs())
-
-
-def test_the_search_for_a_target_ends_where_none_gives_the_bytes_of_ada(tmp_path):
-    results, ada = Results("planted", tmp_path), designs.Run("Ada", "--graph ada", 96, 3)
-    results.add(ada.command, {"bytes": 1.0})
-    for _ in range(designs.FEEDBACK_TRIES):
-        results.add(designs.feedback_search(results, "Ada by feedback", ada).tried[-1].command, {"bytes": 0.5})
-    assert designs.feedback_search(results, "Ada by feedback", ada).best
+    assert all(number(found, key) == pytest.approx(number(stored, key), rel=0.03) for key in ("loss", "gini"))
 
 
 def test_the_unrolled_model_is_a_bidirectional_lstm():

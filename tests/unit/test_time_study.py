@@ -10,13 +10,22 @@ import pytest
 from hvd_gossip.cli.parsers import make_parser
 from hvd_gossip.graphs.analysis.methods import STEPS
 
-sys.path.append(str(Path(__file__).parents[2] / "mpi_scripts" / "studies"))
-import time_design as design
-import time_runs
-from results import PAGES, Results
-from time_measurements import DDP_FP16, HEADLINE, RIVALS, Source, Study, Timing, computation, physical_limit, read
+sys.path.append(str(Path(__file__).parents[2]))
+from mpi_scripts.studies.results import STUDIES, Results
+from mpi_scripts.studies.time_to_accuracy import design, run as time_runs
+from mpi_scripts.studies.time_to_accuracy.measurements import (
+    DDP_FP16,
+    HEADLINE,
+    RIVALS,
+    Source,
+    Study,
+    Timing,
+    computation,
+    physical_limit,
+    read,
+)
 
-SIMULATED = Results("time_simulated", PAGES)
+SIMULATED = Results("time_to_accuracy/simulated", STUDIES)
 EVEN, UNEVEN, STRAGGLER, SLOW, *_ = design.CONDITIONS
 
 
@@ -34,7 +43,7 @@ def test_every_method_reaches_full_accuracy_and_the_control_is_far_from_it(task)
 
 @pytest.mark.parametrize(("method", "condition"), [("4-bit mean", EVEN), ("gossip", UNEVEN), ("AD-PSGD", STRAGGLER)])
 def test_recommend_assumes_the_steps_that_the_study_has_found(method, condition):
-    study = read(PAGES)
+    study = read(STUDIES)
 
     def relative_steps(task):
         return study.scheduled(task, method, condition).steps / study.scheduled(task, "DDP", condition).steps
@@ -55,7 +64,7 @@ def plant(study, run, exchange=0.01, metric=None):
 
 @pytest.fixture
 def study(tmp_path):
-    return Study(SIMULATED, Results("time_measured", tmp_path))
+    return Study(SIMULATED, Results("time_to_accuracy/measured", tmp_path))
 
 
 @pytest.mark.parametrize("name", [DDP_FP16, design.DILOCO_INT4])
@@ -75,7 +84,7 @@ def test_ddp_competes_with_its_fastest_number_of_buckets(study):
 
 
 def test_a_rival_is_left_out_only_if_it_cannot_win():
-    study = read(PAGES)
+    study = read(STUDIES)
     times = study.rival_times("text", SLOW)
     skipped = [time for time in times.values() if time.source is Source.LIMIT]
     best = min(times.values(), key=lambda time: time.mean)

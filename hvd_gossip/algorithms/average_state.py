@@ -22,15 +22,13 @@ from collections.abc import Sequence
 
 import torch
 
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.graphs import Schedule
+from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State, Wrapper
 from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, Mixer, mean_scalar
-from hvd_gossip.mixing.writes import Write
 
 __all__ = ["AverageState"]
 
 
-class AverageState(Algorithm):
+class AverageState(Wrapper):
     """A wrapper that averages the optimizer state along with the model.
 
     Args:
@@ -43,7 +41,7 @@ class AverageState(Algorithm):
     name = "average_state"
 
     def __init__(self, base: Algorithm) -> None:
-        self.base = base
+        super().__init__(base)
         if not base.capabilities.mixes_parameters:
             raise ValueError(
                 f"algorithm {self.name!r} cannot wrap {base.name!r}, which does not average the model itself. Use a "
@@ -55,7 +53,6 @@ class AverageState(Algorithm):
                 f"algorithm {self.name!r} cannot be combined with correct_momentum, because it averages the momentum "
                 "itself. Remove one of them."
             )
-        self.requirements = base.requirements
         self.capabilities = dataclasses.replace(
             base.capabilities,
             overlaps_forward=False,
@@ -67,26 +64,11 @@ class AverageState(Algorithm):
             averages_every_step=False,  # Its averages already include the second moments
         )
 
-    def prepare(self, schedule: Schedule) -> Schedule:
-        return self.base.prepare(schedule)
-
-    def round_of(self, step_index: int) -> int:
-        return self.base.round_of(step_index)
-
     def averaged_steps(self, step_count: int, state: State) -> int:
         return self.base.averaged_steps(step_count, state)
 
-    def init(self, x: Buffers) -> State:
-        return self.base.init(x)
-
     def first_averages(self, x: Buffers, state: State) -> Sequence[Average]:
         return self.base.first_averages(x, state)
-
-    def keeps_parameters(self, state: State) -> bool:
-        return self.base.keeps_parameters(state)
-
-    def follow(self, write: Write, state: State) -> None:
-        self.base.follow(write, state)
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         return self.base.transform_gradient(x, g, local, mixer, state)

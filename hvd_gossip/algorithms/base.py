@@ -22,7 +22,7 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.writes import Write
 
-__all__ = ["AfterAverage", "Algorithm", "LearningRates", "LocalOptimizer", "State", "assign", "copies"]
+__all__ = ["AfterAverage", "Algorithm", "LearningRates", "LocalOptimizer", "State", "Wrapper", "assign", "copies"]
 
 State = Any
 """What an algorithm remembers between steps: a named tuple of lists of tensors, numbers and such tuples, or None."""
@@ -151,6 +151,29 @@ class Algorithm(ABC):
     @abstractmethod
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         """Update x in place, and return the new state."""
+
+
+class Wrapper(Algorithm):
+    """An algorithm that has the requirements, the graphs and the state of the algorithm that it wraps."""
+
+    def __init__(self, base: Algorithm) -> None:
+        self.base = base
+        self.requirements = base.requirements
+
+    def prepare(self, schedule: Schedule) -> Schedule:
+        return self.base.prepare(schedule)
+
+    def round_of(self, step_index: int) -> int:
+        return self.base.round_of(step_index)
+
+    def init(self, x: Buffers) -> State:
+        return self.base.init(x)
+
+    def keeps_parameters(self, state: State) -> bool:
+        return self.base.keeps_parameters(state)
+
+    def follow(self, write: Write, state: State) -> None:
+        self.base.follow(write, state)
 
 
 def uses_graph(algorithm: Algorithm) -> bool:

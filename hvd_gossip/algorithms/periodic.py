@@ -16,17 +16,15 @@ from __future__ import annotations
 
 import dataclasses
 
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
+from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State, Wrapper
 from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers, Mixer, mix_last
-from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = ["PeriodicGlobalAverage", "PeriodicGossip"]
 
 
-class Periodic(Algorithm):
+class Periodic(Wrapper):
     """The base class of the periodic wrappers.
 
     Args:
@@ -38,29 +36,17 @@ class Periodic(Algorithm):
     """
 
     def __init__(self, period: int, base: Algorithm) -> None:
-        self.period, self.base = check_integer("period", period, algorithm=self.name), base
+        super().__init__(base)
+        self.period = check_integer("period", period, algorithm=self.name)
         if not base.capabilities.allows_local_steps:
             raise ValueError(
                 f"algorithm {self.name!r} cannot wrap {base.name!r}, which carries state from each step to the next. "
                 "Use dpsgd, dsgd_ac, choco, solo, or a wrapper around one of them as the base."
             )
-        self.requirements = base.requirements
         self.capabilities = dataclasses.replace(base.capabilities, overlaps_backward=False)
-
-    def prepare(self, schedule: Schedule) -> Schedule:
-        return self.base.prepare(schedule)
 
     def averaged_steps(self, step_count: int, state: State) -> int:
         return step_count // self.period * self.period
-
-    def init(self, x: Buffers) -> State:
-        return self.base.init(x)
-
-    def keeps_parameters(self, state: State) -> bool:
-        return self.base.keeps_parameters(state)
-
-    def follow(self, write: Write, state: State) -> None:
-        self.base.follow(write, state)
 
     def ends_period(self, step_index: int) -> bool:
         """Return whether the period ends with this step."""
@@ -99,9 +85,6 @@ class PeriodicGlobalAverage(Periodic):
         if isinstance(base, Solo):
             # The only average of local SGD is the one that ends a step.
             self.capabilities = dataclasses.replace(self.capabilities, overlaps_forward=True)
-
-    def round_of(self, step_index: int) -> int:
-        return self.base.round_of(step_index)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         if not self.ends_period(local.step_index):

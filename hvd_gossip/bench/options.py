@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
+from hvd_gossip.utils.limits import Runs
+
 __all__ = ["COMPRESSIONS", "PATHS", "BenchConfig"]
 
 COMPRESSIONS = ("none", "bf16", "fp16")
@@ -50,7 +52,7 @@ class BenchConfig:
     """Target value of the task's metric, such as 0.86 (default: the task's target, or full accuracy with steps)."""
     lr: PositiveFloat | None = None
     """Learning rate of all methods, or its peak with steps (default: that of the task's recipe for one replica)."""
-    seeds: PositiveInt = 1
+    seeds: Runs = 1
     """Number of consecutive seeds to train each method with."""
     methods: list[str] = field(default_factory=list)
     """Methods to train: parts of their names, as in [DDP,fit_to_link], or KIND:option=value,… (default: all)."""

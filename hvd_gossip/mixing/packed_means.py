@@ -66,7 +66,7 @@ class Packed(ABC):
 
     Attributes:
         memory: the vectors, of which a transport has to `fill` each piece before it reads that.
-        allows_long_slices: False if leftovers were stored by a release that summed one chunk at a time.
+        allows_long_slices: False if the leftovers of a loaded state belong to sums of one chunk each.
     """
 
     allows_long_slices = True

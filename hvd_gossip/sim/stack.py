@@ -296,7 +296,7 @@ class Stack:
 
     def check_model(self, saved: Mapping[str, Any]) -> None:
         """Raise a ValueError that names a difference between the model and that of a saved state, if there is one."""
-        # Checkpoints of formats 1 and 2 have neither names nor frozen parameters.
+        # A state without a layout has neither names nor frozen parameters.
         if "layout" in saved:
             own = self._tensors()
             check_same_tensors(shapes_of(saved), shapes_of(own))

@@ -385,7 +385,7 @@ class GossipStrategy(ParallelStrategy):
         if type(self.checkpoint_io) is not TorchCheckpointIO:
             return super().load_checkpoint(checkpoint_path, *args, **options)
         torch.cuda.empty_cache()
-        # Earlier releases stored DTensors, which PyTorch cannot load with Lightning's function as map_location.
+        # A checkpoint may hold DTensors, which PyTorch cannot load with Lightning's function as map_location.
         to_cpu: Any = "cpu"
         return self.checkpoint_io.load_checkpoint(checkpoint_path, to_cpu, *args, **options)
 

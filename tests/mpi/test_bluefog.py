@@ -29,7 +29,7 @@ def test_neighbor_allgather_on_edges_of_one_call(here):
 def test_edges_that_do_not_fit_are_told_on_every_rank(here):
     with pytest.raises(ValueError, match="src_ranks and dst_ranks must be passed together"):
         hvd.neighbor_allgather(torch.ones(1), src_ranks=[])
-    with pytest.raises(ValueError, match=f"neighbors of rank .* but got {here.size}"):
+    with pytest.raises(ValueError, match=f"may only contain other ranks .* but got rank {here.size}"):
         hvd.neighbor_allgather(torch.ones(1), src_ranks=[], dst_ranks=[here.size])
     if here.size > 1:
         with pytest.raises(ValueError, match="edge 0 -> 1 is listed by rank 0 but not by rank 1"):

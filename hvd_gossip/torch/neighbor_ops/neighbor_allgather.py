@@ -16,7 +16,7 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.graphs import Row
 from hvd_gossip.torch.collective_ops.submission import check_dense, describe_rows
 from hvd_gossip.torch.neighbor_ops.topology import NeighborContext, fingerprint_of, operations, static_topology
-from hvd_gossip.torch.neighbor_ops.weights import parse_scales
+from hvd_gossip.torch.neighbor_ops.weights import parse_neighbors
 from hvd_gossip.utils.tensors import contiguous_values
 
 __all__ = ["neighbor_allgather", "neighbor_allgather_nonblocking"]
@@ -115,13 +115,7 @@ def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> tuple
     """
     if src_ranks is None or dst_ranks is None:
         raise ValueError("src_ranks and dst_ranks must be passed together. Omit both to use the graph's neighbors.")
-    world = context.world
-    sides = [list(parse_scales(name, ranks)) for name, ranks in (("src_ranks", src_ranks), ("dst_ranks", dst_ranks))]
-    for rank in (*sides[0], *sides[1]):
-        if rank == world.rank or not 0 <= rank < world.size:
-            raise ValueError(
-                f"The neighbors of rank {world.rank} must be other ranks between 0 and {world.size - 1}, but got "
-                f"{rank}."
-            )
-    sources, destinations = (np.array(sorted(side), dtype=np.int64) for side in sides)
-    return Row(0.0, sources, np.zeros(len(sources)), destinations), sides[0]
+    order = list(parse_neighbors("src_ranks", src_ranks, context.world))
+    sources = np.array(sorted(order), dtype=np.int64)
+    destinations = np.array(sorted(parse_neighbors("dst_ranks", dst_ranks, context.world)), dtype=np.int64)
+    return Row(0.0, sources, np.zeros(len(sources)), destinations), order

@@ -18,7 +18,14 @@ from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
 from hvd_gossip.torch.collective_ops.submission import check_dense, describe, overwrite
 from hvd_gossip.torch.neighbor_ops.topology import fingerprint_of, operations, static_topology
-from hvd_gossip.torch.neighbor_ops.weights import Scales, Weights, parse_rank, parse_scales, parse_weight, parse_weights
+from hvd_gossip.torch.neighbor_ops.weights import (
+    Scales,
+    Weights,
+    parse_neighbors,
+    parse_rank,
+    parse_weight,
+    parse_weights,
+)
 from hvd_gossip.torch.replacements import refuses_keywords
 from hvd_gossip.utils.accelerator import handed_over
 from hvd_gossip.utils.tensors import contiguous_values
@@ -140,7 +147,7 @@ def _allreduce(
 
     def prepare() -> Plan:
         check_averageable(tensor, in_place)
-        scales = parse_scales("dst_weights", dst_weights) if is_dynamic else {}
+        scales = parse_neighbors("dst_weights", dst_weights, world) if is_dynamic else {}
         topology = context.topology if graph is None else static_topology(graph, world.size)
         row = build_row(world, topology, self_weight, src_weights, is_dynamic, scales)
 
@@ -199,14 +206,9 @@ def build_row(
     if src_weights is None or self_weight is None:
         return row
     own, by_source = parse_weight("self_weight", self_weight), parse_weights("src_weights", src_weights)
-    others = set(range(world.size)) - {world.rank}
-    allowed = others if is_dynamic else set(row.sources.tolist())
+    allowed = set(range(world.size)) - {world.rank} if is_dynamic else set(row.sources.tolist())
     if unknown := sorted(set(by_source) - allowed):
         raise ValueError(f"src_weights may only contain the ranks {sorted(allowed)}, but got rank {unknown[0]}.")
-    if unknown := sorted(set(scales) - others):
-        raise ValueError(
-            f"dst_weights may only contain other ranks between 0 and {world.size - 1}, but got rank {unknown[0]}."
-        )
     sources = np.array(sorted(by_source) if is_dynamic else row.sources.tolist(), dtype=np.int64)
     weights = np.array([by_source.get(source, 0.0) for source in sources.tolist()])
     destinations = np.array(sorted(scales), dtype=np.int64) if is_dynamic else row.destinations

@@ -16,7 +16,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Topology, from_networkx, reweight, schedule
 from hvd_gossip.graphs.fitted_ada import SCRIPT_SPEC, is_unfitted
 from hvd_gossip.graphs.topologies.networkx_view import NetworkxView
-from hvd_gossip.torch.neighbor_ops.weights import parse_scales
+from hvd_gossip.torch.neighbor_ops.weights import parse_neighbors
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
@@ -251,16 +251,7 @@ def InferDestinationFromSourceRanks(src_ranks: Iterable[int], construct_adjacenc
 def other_ends(name: str, neighbors: Iterable[int], with_matrix: bool) -> Any:
     """Return the ranks that have this one among their neighbors, and uniform weights if they are asked for."""
     ranks = world.current()
-
-    def parse() -> list[int]:
-        others = list(parse_scales(name, neighbors))
-        if odd := [other for other in others if other == ranks.rank or not 0 <= other < ranks.size]:
-            raise ValueError(
-                f"{name} may only contain other ranks between 0 and {ranks.size - 1}, but got rank {odd[0]}."
-            )
-        return others
-
-    named = ranks.allgather(ranks.run_collectively(parse))
+    named = ranks.allgather(ranks.run_collectively(lambda: list(parse_neighbors(name, neighbors, ranks))))
     found = [rank for rank, others in enumerate(named) if ranks.rank in others]
     if not with_matrix:
         return found

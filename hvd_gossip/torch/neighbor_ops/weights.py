@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import scipy
 from torch import Tensor
 
+from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import MatrixTopology, Topology
 
 __all__ = [
@@ -18,6 +19,7 @@ __all__ = [
     "Weights",
     "one_of",
     "parse_given_weights",
+    "parse_neighbors",
     "parse_rank",
     "parse_scales",
     "parse_weight",
@@ -97,6 +99,14 @@ def parse_scales(name: str, value: Any) -> dict[int, float]:
     if twice := sorted({rank for rank in ranks if ranks.count(rank) > 1}):
         raise ValueError(f"{name} contains rank {twice[0]} twice. List each rank only once.")
     return dict.fromkeys(ranks, 1.0)
+
+
+def parse_neighbors(name: str, value: Any, world: World) -> dict[int, float]:
+    """Return the result of `parse_scales`, after checking that it has only ranks other than this one."""
+    scales = parse_scales(name, value)
+    if odd := [rank for rank in scales if rank == world.rank or not 0 <= rank < world.size]:
+        raise ValueError(f"{name} may only contain other ranks between 0 and {world.size - 1}, but got rank {odd[0]}.")
+    return scales
 
 
 class GivenWeights(NamedTuple):

@@ -76,7 +76,8 @@ class Compressor(ABC):
                 integer of at least 0.
         """
         check_vector(x)
-        check_seed(seed)
+        # Compressors that draw no random numbers check it too, so that one can be exchanged for another.
+        check_integer("seed", seed, 0)
         return self._encode(as_real(x.detach()), seed) if len(x) else empty_bytes(0)
 
     def decode(self, payload: Tensor, out: Tensor, seed: int) -> Tensor:
@@ -120,12 +121,6 @@ def check_dtype(dtype: torch.dtype) -> None:
     """Raise a ValueError if vectors of this dtype cannot be compressed."""
     if dtype not in DTYPES:
         raise ValueError(f"dtype must be one of {', '.join(map(str, DTYPES))}, but got {dtype}.")
-
-
-def check_seed(seed: int) -> None:
-    """Raise a ValueError if the seed is not an integer of at least 0."""
-    # Compressors that draw no random numbers check it too, so that one can be exchanged for another.
-    check_integer("seed", seed, 0)
 
 
 def check_vector(x: Tensor) -> None:

@@ -20,7 +20,7 @@ from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.cliques import Nodes
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 from hvd_gossip.mixing.base import Buffers, Compressor, Mixer
-from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
+from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.partition_means import partition_means
@@ -161,7 +161,7 @@ class MatrixMixer(Mixer):
             self._mix_groups(self._topology, buffer)
             return
         if isinstance(self._topology, Partition) and self._topology.cliques:
-            for piece in column_pieces(torch.view_as_real(buffer).flatten(1) if buffer.is_complex() else buffer):
+            for piece in column_pieces(real_rows(buffer)):
                 partition_means(self._topology).mix(piece, self.compression)
             return
         sent = sent_dtype(buffer.dtype, self.compression)
@@ -259,9 +259,8 @@ def mix_windows(windows: WindowMeans, sent: torch.dtype, pieces: Sequence[Tensor
 
 def mix_rows(means: CompiledMeans, pieces: Sequence[Tensor]) -> None:
     """Replace x by `W x` as ranks compute it, bit for bit, for some columns after others."""
-    space = torch.empty_like(pieces[0], memory_format=torch.contiguous_format) if pieces else None
+    space = torch.empty_like(pieces[0], memory_format=torch.contiguous_format)
     for piece in pieces:
-        assert space is not None
         mixed = space[:, : piece.shape[1]]
         means.compute_rows(mixed, piece)
         piece.copy_(mixed)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.metrics.probe import Probe, compute_probe
+from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.mixing.matrix import mean_of_rows
 from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.simulator import Simulator
@@ -44,8 +45,7 @@ def probe(sim: Simulator, batches: Batches, lr: float) -> Probe:
 def mean_gradient(sim: Simulator, batches: Batches) -> Tensor:
     """Return the mean over all replicas of the gradients of their losses, float64 `[d]`; zeros of those without one."""
     sim.gradients.compute(batches)
-    values = (torch.view_as_real(v).flatten(1) if v.is_complex() else v for v in sim.gradients.values)
-    return torch.cat([value.mean(dim=0, dtype=torch.float64).cpu() for value in values])
+    return torch.cat([real_rows(value).mean(dim=0, dtype=torch.float64).cpu() for value in sim.gradients.values])
 
 
 @contextmanager

@@ -17,7 +17,7 @@ if (($# % 2)); then echo "expected pairs such as 'python3.10 minimums', but got 
 
 # Besides PyTorch and NumPy, which all of them use, these tests cover the following packages.
 unit=(
-  tests/unit/test_{sim,mixing,initial_model,event_clock}.py                  # simpy
+  tests/unit/test_{sim,mixing,initial_model,event_clock}.py
   tests/unit/test_{graph_command,networkx_graphs,eigensolvers,statistics}.py # networkx, SciPy
   tests/unit/test_{stationary,spectral,matrix_topology}.py                   # SciPy
   tests/unit/test_{weights,matcha}.py                                        # CVXPY

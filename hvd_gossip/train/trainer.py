@@ -136,7 +136,6 @@ class Trainer:
         self._epoch_samples = parts.epoch_samples
         self._hints = TimeHints(config, backend.loader.workers)
         self._algorithm = parts.algorithm
-        self._used_schedule = parts.schedule if parts.has_graph else None
 
     def _build_scheduler(self, factor: Callable[[int], float]) -> recipe.FactorScheduler | OwnScheduler:
         if self.config.lr.decay == OWN:
@@ -268,7 +267,7 @@ class Trainer:
         record |= time_entries(self.group, time.perf_counter() - begin, evaluation, checkpoints.reset_seconds())
         # A checkpoint counts only after its record, without which it could not be resumed.
         self._recorder.take_over(state.epoch - 1)
-        self._recorder.epoch(record, self._used_schedule)
+        self._recorder.epoch(record)
         checkpoints.finish()
         if hint := self._hints.after(record):
             self._recorder.say(hint)

@@ -10,7 +10,7 @@ from io import BufferedWriter, FileIO
 from pathlib import Path
 from typing import Any
 
-__all__ = ["HashedFile", "digest", "replace", "write"]
+__all__ = ["HashedFile", "append", "digest", "replace", "write"]
 
 DIGEST_SIZE = 16
 """Bytes of a fingerprint."""
@@ -87,3 +87,15 @@ def write(path: Path, data: bytes) -> None:
     """Write a file so that it is either whole or not there."""
     with replace(path) as file:
         file.write(data)
+
+
+def append(path: Path, data: bytes, sync: bool = False) -> None:
+    """Add to the end of a file, and with `sync` wait until it is on the disk. An error names the file."""
+    try:
+        with path.open("ab") as file:
+            file.write(data)
+            file.flush()
+            if sync:
+                os.fsync(file.fileno())
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from error

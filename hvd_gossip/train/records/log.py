@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -17,8 +16,6 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from torch import Tensor
 
-from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.migrations.runs import current_record
 from hvd_gossip.tasks import Metric, Task
 from hvd_gossip.tasks.user_module import explained
@@ -30,14 +27,16 @@ from hvd_gossip.train.records.entries import describe_others
 from hvd_gossip.train.records.step_log import StepLog
 from hvd_gossip.train.records.tensorboard import Events
 from hvd_gossip.train.records.wall_time import describe_time
-from hvd_gossip.utils.files import write
-from hvd_gossip.utils.terminal import duration, is_terminal
-from hvd_gossip.utils.text_files import open_text
+from hvd_gossip.utils.files import append, write
+from hvd_gossip.utils.terminal import duration, is_terminal, printable, shell_path
+from hvd_gossip.utils.text_files import read_lines
 
 __all__ = ["Log", "Recorder", "copy_records", "describe_sample", "finite", "read"]
 
 BUILTIN_OPTIONS = ("optimizer.momentum", "optimizer.nesterov", "optimizer.weight_decay")
 """They do not describe a task's own optimizer."""
+MAX_LINE = 100_000_000
+"""The record of an epoch has a few hundred characters per replica."""
 
 
 def finite(value: Any) -> Any:
@@ -57,11 +56,7 @@ def read(path: Path) -> list[dict[str, Any]]:
     """
     if not path.exists():
         return []
-    try:
-        with open_text(path) as file:
-            filled = [(number, text) for number, text in enumerate(file, start=1) if text.strip()]
-    except (OSError, UnicodeError) as error:
-        raise ValueError(f"{path} is damaged: {error}") from error
+    filled = [(number, text) for number, text in read_lines(path, MAX_LINE) if text.strip()]
     records = []
     for epoch, (number, text) in enumerate(filled, start=1):
         try:
@@ -79,7 +74,7 @@ def read(path: Path) -> list[dict[str, Any]]:
 
 def advice(path: Path) -> str:
     """Return what to do about a metrics.jsonl that lacks records."""
-    return f"Restore the file, or start a new run from this run's models with --init_from {path.parent} --run …"
+    return f"Restore the file, or start a new run from its models with --init_from {shell_path(path.parent)} --run …"
 
 
 def write_records(path: Path, records: list[dict[str, Any]]) -> None:
@@ -126,7 +121,7 @@ class Log:
             copy = next(path for number in count(1) if not (path := folder / f"metrics.{number}.jsonl").exists())
             write_records(copy, records)
             text = f"epochs {done + 1} to {len(records)} have no checkpoint and will be repeated"
-            print(f"{folder}: {text}; their records are kept in {copy.name}", file=sys.stderr, flush=True)
+            print(printable(f"{folder}: {text}; their records are kept in {copy.name}"), file=sys.stderr, flush=True)
         write_records(self.path, records[:done])
         values = configuration.flat(configuration.nested(config))
         if hyperparameters:
@@ -163,21 +158,18 @@ class Log:
 
     def write(self, record: dict[str, Any]) -> None:
         """Write the record of an epoch to metrics.jsonl."""
-        with self.path.open("a") as file:
-            file.write(json.dumps(finite(record)) + "\n")
-            file.flush()
-            # A node that crashes must not lose the record of a checkpoint that is safe on the disk.
-            os.fsync(file.fileno())
+        # A node that crashes must not lose the record of a checkpoint that is safe on the disk.
+        append(self.path, (json.dumps(finite(record)) + "\n").encode(), sync=True)
 
-    def epoch(self, record: dict[str, Any], topology: Topology | None = None) -> None:
-        """Write the record of an epoch, and show it; `topology` is a graph of it that may be drawn."""
+    def epoch(self, record: dict[str, Any]) -> None:
+        """Write the record of an epoch, and show it."""
         self.write(record)
         self.step_log.flush()
-        self.events.epoch(record, topology)
+        self.events.epoch(record)
         self._callback({name: value for name, value in record.items() if isinstance(value, int | float)})
         if self.lines:
             text = line(record, self.epochs, self.metric) + self._time_left(record["epoch"])
-            self.bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
+            self.bar.console.print(printable(text), markup=False, highlight=False, soft_wrap=True)
 
     def _time_left(self, epoch: int) -> str:
         """Return how long the epochs to come take, if they take as long as those of this process so far."""
@@ -185,9 +177,9 @@ class Log:
         return f", {duration(seconds)} left" if seconds else ""
 
     def close(self) -> None:
-        """Close all files."""
+        """Remove the bar, and write the last events."""
         self.bar.stop()
-        self.events.close()
+        self.events.flush()
 
 
 def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
@@ -257,10 +249,10 @@ class Recorder:
         if self._lock:
             self._lock.close()
 
-    def say(self, text: str) -> None:
-        """Print a line about the run once, unless no progress is shown."""
-        if self._group.rank == 0 and self._config.progress != "none":
-            print(f"{self.folder}: {text}", flush=True)
+    def say(self, text: str, always: bool = False, file: IO[str] | None = None) -> None:
+        """Print a line about the run once. Without `always`, it is part of the progress display."""
+        if self._group.rank == 0 and (always or self._config.progress != "none"):
+            print(printable(f"{self.folder}: {text}"), file=file, flush=True)
 
     def claim(self) -> None:
         """Let this process hold the run folder until the end of the `with` block."""
@@ -284,11 +276,11 @@ class Recorder:
         self._lock = run_folder.lock(self.folder, is_own=True)
         self.open(done)
 
-    def epoch(self, record: dict[str, Any], schedule: Schedule | None) -> None:
-        """Keep the record of an epoch, with the graph of its first round where the algorithm uses one."""
-        self._last_record, epoch = record, record["epoch"] - 1
+    def epoch(self, record: dict[str, Any]) -> None:
+        """Keep the record of an epoch."""
+        self._last_record = record
         if self.log:
-            self.log.epoch(record, None if schedule is None else schedule(epoch * self._steps, epoch))
+            self.log.epoch(record)
 
     def close(self) -> None:
         """Close the records."""

@@ -1,21 +1,20 @@
-"""TensorBoard events: curves, the dispersion of norms, plots of the graph, and hyper-parameters with the metric."""
+"""TensorBoard events: curves, the dispersion of norms, and hyperparameters with the metric."""
 
 from __future__ import annotations
 
+import io
 import time
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch.utils.tensorboard import SummaryWriter
-from torch.utils.tensorboard.summary import hparams
+from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+from tensorboard.summary.writer.record_writer import RecordWriter
+from torch.utils.tensorboard.summary import histogram, hparams, scalar, text
 
-from hvd_gossip.graphs.plots import topology_figure
-from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.tasks import Metric
 from hvd_gossip.train.records.entries import other_scores
-from hvd_gossip.utils.torch_internals import event_file_writer
+from hvd_gossip.utils.files import append
 
 __all__ = ["Events"]
 
@@ -33,6 +32,7 @@ SCALARS = {
     "noise": "probes/noise",
     "lr": "training/learning rate",
     "bytes_per_step": "cost/bytes of a step",
+    "inter_node_bytes_per_step": "cost/bytes of a step between nodes",
     "seconds": "cost/seconds of an epoch",
     "compute_seconds_per_step": "cost/computation, seconds of a step",
     "communication_seconds_per_step": "cost/communication, seconds of a step",
@@ -43,12 +43,37 @@ SCALARS = {
     "norms_seconds_per_step": "cost/norms, seconds of a step",
 }
 """Entries of a record that become curves, where it has them, and what they are called."""
-MAX_DRAWN_REPLICAS = 64
-"""Larger graphs are not drawn."""
-MAX_DRAWINGS = 32
-"""A graph that changes is not drawn more often."""
-SECONDS_BEFORE_DRAWING = 60.0
-"""Shorter runs have no drawing, because importing matplotlib for it takes a second or two."""
+FLUSH_SECONDS = 10.0
+
+
+class EventFile:
+    """A new file of events, after which TensorBoard drops the points of older files from `first` on.
+
+    A `SummaryWriter` would write in a thread, in which a full disk ends in a traceback.
+    """
+
+    def __init__(self, folder: Path, first: int) -> None:
+        # TensorBoard reads the files in the order of their names.
+        self._path = folder / f"events.out.tfevents.{time.time():.6f}"
+        self._pending = io.BytesIO()
+        self._last_flush = time.monotonic()
+        self.add(first, file_version="brain.Event:2")
+        self.add(first, session_log=SessionLog(status=SessionLog.START))
+
+    def add(self, step: int, **fields: Any) -> None:
+        """Add an event, which is written within the next few seconds of events."""
+        RecordWriter(self._pending).write(Event(wall_time=time.time(), step=step, **fields).SerializeToString())
+        if time.monotonic() - self._last_flush > FLUSH_SECONDS:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write the events so far."""
+        data = self._pending.getvalue()
+        self._pending = io.BytesIO()
+        self._last_flush = time.monotonic()
+        if data:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            append(self._path, data)
 
 
 class Events:
@@ -63,74 +88,46 @@ class Events:
     """
 
     def __init__(self, folder: Path, done: int, steps: int, values: dict[str, Any], metric: Metric) -> None:
-        self._writer = SummaryWriter(str(folder / "tensorboard"), purge_step=done + 1 if done else None)
+        self._epochs = EventFile(folder / "tensorboard", done + 1)
         # TensorBoard drops repeated points by their number, whatever their curve. Steps thus need their own folder.
-        self._new_step_writer = partial(SummaryWriter, str(folder / "tensorboard" / "steps"), purge_step=steps + 1)
-        self._step_writer: SummaryWriter | None = None
+        self._steps = EventFile(folder / "tensorboard" / "steps", steps + 1)
+        self._has_steps = False
         ends = {"": "averaged model", "_mean": "mean of replicas", "_worst": "worst replica"}
         self._names = {f"{metric.name}{end}": f"{metric.name}/{what}" for end, what in ends.items()} | SCALARS
-        self._edges: Any = None
-        self._drawings, self._start = 0, time.monotonic()
         if not done:
-            self._parameters(values, f"{metric.name}/averaged model")
-
-    def _parameters(self, values: dict[str, Any], metric: str) -> None:
-        """Write the options for the page of hyper-parameters; the metric's column follows its curve."""
-        plain = bool | int | float | str
-        options = {name: value if isinstance(value, plain) else str(value) for name, value in values.items()}
-        writer = event_file_writer(self._writer)
-        for summary in hparams(options, {metric: 0.0}):
-            writer.add_summary(summary)
+            plain = bool | int | float | str
+            options = {name: value if isinstance(value, plain) else str(value) for name, value in values.items()}
+            # The metric's column on the page of hyperparameters follows its curve.
+            for summary in hparams(options, {f"{metric.name}/averaged model": 0.0}):
+                self._epochs.add(0, summary=summary)
 
     def step(self, record: dict[str, Any]) -> None:
-        """Write the record of a step."""
-        self._step_writer = self._step_writer or self._new_step_writer(flush_secs=10)
+        """Add the record of a step."""
+        self._has_steps = True
         for name in record.keys() - {"step"}:
-            self._step_writer.add_scalar(name, record[name], record["step"])
+            self._steps.add(record["step"], summary=scalar(name, record[name]))
 
-    def epoch(self, record: dict[str, Any], topology: Topology | None) -> None:
-        """Write the record of an epoch, and the graph in it."""
-        epoch = record["epoch"]
-        for name, tag in self._names.items():
-            if name in record:
-                self._writer.add_scalar(tag, record[name], epoch)
-        for name, value in other_scores(record).items():
-            self._writer.add_scalar(f"{name}/averaged model", value, epoch)
-        for name, value in record.get("dispersion", {}).items():
-            self._writer.add_scalar(f"dispersion of parameter norms/{name}", value, epoch)
-        for failure in record.get("failures", ()):
-            text = f"Ranks {failure['ranks']} failed; {failure['left']} continued after {failure['seconds']:.2f} s."
-            self._writer.add_text("failures", text, epoch)
+    def epoch(self, record: dict[str, Any]) -> None:
+        """Write the record of an epoch."""
+        curves = {tag: record[name] for name, tag in self._names.items() if name in record}
+        curves |= {f"{name}/averaged model": value for name, value in other_scores(record).items()}
+        curves |= {f"dispersion of parameter norms/{name}": x for name, x in record.get("dispersion", {}).items()}
+        summaries = [scalar(tag, value) for tag, value in curves.items()]
+        for entry in record.get("failures", ()):
+            note = f"Ranks {entry['ranks']} failed; {entry['left']} continued after {entry['seconds']:.2f} s."
+            summaries.append(text("failures", note))
         for entry in record.get("replacements", ()):
-            text = (
-                f"New ranks {entry['ranks']} joined after {entry['seconds']:.2f} s, bringing the job back to "
-                f"{entry['size']}."
-            )
-            self._writer.add_text("failures", text, epoch)
+            note = f"New ranks {entry['ranks']} joined after {entry['seconds']:.2f} s; the job has {entry['size']}."
+            summaries.append(text("failures", note))
         for name, values in record.get("asynchrony", {}).items():
             if name != "staleness_classes":
-                self._writer.add_histogram(f"pace of replicas/{name}", np.array(values, np.float64), epoch)
-        if topology is not None:
-            self._draw(topology, epoch)
-        self._writer.flush()
+                summaries.append(histogram(f"pace of replicas/{name}", np.array(values, np.float64), "auto"))
+        for summary in summaries:
+            self._epochs.add(record["epoch"], summary=summary)
+        self.flush()
 
-    def _draw(self, topology: Topology, epoch: int) -> None:
-        """Draw the graph, where it has changed and can be drawn, and the run lasts."""
-        if time.monotonic() - self._start < SECONDS_BEFORE_DRAWING:
-            return
-        if topology.n > MAX_DRAWN_REPLICAS or self._drawings == MAX_DRAWINGS or topology.edge_key == self._edges:
-            return
-        self._edges, self._drawings = topology.edge_key, self._drawings + 1
-        try:
-            figure = topology_figure(topology)
-        except ValueError:
-            # Without matplotlib there are curves only.
-            self._drawings = MAX_DRAWINGS
-            return
-        self._writer.add_figure("graph", figure, epoch, close=False)
-
-    def close(self) -> None:
-        """Close the files."""
-        self._writer.close()
-        if self._step_writer:
-            self._step_writer.close()
+    def flush(self) -> None:
+        """Write all events so far."""
+        self._epochs.flush()
+        if self._has_steps:
+            self._steps.flush()

@@ -126,6 +126,7 @@ from hvd_gossip.torch.process_group import init_process_group
 from hvd_gossip.torch.replacements import refuse_name
 from hvd_gossip.torch.sharded.mesh import init_device_mesh
 from hvd_gossip.torch.sharded.states import ReplicaState
+from hvd_gossip.torch.stopping import should_stop
 from hvd_gossip.torch.sync_batch_norm import SyncBatchNorm
 
 __all__ = [
@@ -242,6 +243,7 @@ __all__ = [
     "rocm_built",
     "set_machine_topology",
     "set_topology",
+    "should_stop",
     "shutdown",
     "size",
     "sparse_allreduce_async",

@@ -10,18 +10,19 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from enum import IntEnum
 from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
-from types import FrameType
 from typing import TypeVar
+
+import psutil
 
 from hvd_gossip.membership import link
 from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.train.process_group import ProcessGroup
-from hvd_gossip.utils.signals import handling
+from hvd_gossip.utils.signals import STOP_SIGNALS, StopSignal, VoteSchedule
 
 __all__ = [
     "DIVERGED_STATUS",
@@ -36,11 +37,7 @@ __all__ = [
 ]
 
 EXIT_STATUS = STOPPED_STATUS
-SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
-"""What schedulers send before they end or preempt a job, and Ctrl-C."""
 OPEN_MPI_LAUNCHERS = ("prterun", "mpirun", "orterun", "mpiexec")
-MAX_STEPS = 64
-"""Steps from one comparison of requests to the next; quick steps are compared about once a second."""
 VOTE_SECONDS = 1.0
 
 T = TypeVar("T")
@@ -74,12 +71,12 @@ def parse_interval(text: str | None) -> tuple[int, float]:
 
 
 def start_shielded_server() -> None:
-    """Start the server that forks the workers of data loaders, with `SIGNALS` blocked in it and in them.
+    """Start the server that forks the workers of data loaders, with `STOP_SIGNALS` blocked in it and in them.
 
     Launchers signal all processes of a rank, and the rank needs its workers until it has saved its state.
     """
     for start in (resource_tracker.ensure_running, forkserver.ensure_running):
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
             start()
         finally:
@@ -93,11 +90,11 @@ def follow_parent(worker: int) -> None:
 
     def follow() -> None:
         while parent.is_alive():
-            if (received := signal.sigtimedwait(SIGNALS, 1)) and received.si_pid == parent.pid:
+            if (received := signal.sigtimedwait(STOP_SIGNALS, 1)) and received.si_pid == parent.pid:
                 break
         os._exit(0)
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     threading.Thread(target=follow, daemon=True).start()
 
 
@@ -107,10 +104,10 @@ def tell_past_launcher(text: str) -> None:
     After Ctrl-C, the launcher drops the output of its ranks, sends them SIGTERM, and kills them a moment later.
     """
     parent = Path("/proc", str(os.getppid()))
-    with suppress(OSError):
+    with suppress(OSError, psutil.Error):
         # In a file, the launcher's own output would overwrite the text.
         is_file = stat.S_ISREG((parent / "fd/2").stat().st_mode)
-        if (parent / "comm").read_text().strip() in OPEN_MPI_LAUNCHERS:
+        if psutil.Process(os.getppid()).name() in OPEN_MPI_LAUNCHERS:
             descriptor = os.open("/dev/tty" if is_file else parent / "fd/2", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
             os.write(descriptor, os.fsencode(text))
             os.close(descriptor)
@@ -119,15 +116,13 @@ def tell_past_launcher(text: str) -> None:
 class Interruptions:
     """Finds out, at the same step on all processes, that one of them wants a checkpoint or the end.
 
-    Handlers only note the signal, and say what is saved: MPI must not be called from them. A second Ctrl-C ends the
-    process at once.
-
     Args:
         is_first: return whether this is process 0, which asks for checkpoints; another one can take its place.
         compare: return the largest of some numbers that all processes have given, perhaps in an earlier call.
         interval: seconds from one checkpoint to the next, 0 for none.
         has_diverged: return whether this process has seen that the run diverges.
         describe_saved: return a sentence on the newest checkpoint.
+        wants_checkpoint: return whether this process asks for a checkpoint now; it is called at most once per vote.
     """
 
     def __init__(
@@ -137,32 +132,25 @@ class Interruptions:
         interval: float = 0.0,
         has_diverged: Callable[[], bool] = lambda: False,
         describe_saved: Callable[[], str] = str,
+        wants_checkpoint: Callable[[], bool] = lambda: False,
     ) -> None:
         self._describe_saved = describe_saved
         self._is_first, self._compare, self._interval = is_first, compare, interval
         self._has_diverged = has_diverged
-        self._signal: signal.Signals | None = None
-        self._last_save = self._last_call = time.monotonic()
-        self._calls, self._steps = 0, 1
-        self._handlers = ExitStack()
+        self._wants_checkpoint = wants_checkpoint
+        self._last_save = time.monotonic()
+        self._signal = StopSignal(self._announce)
+        self._votes = VoteSchedule()
 
     def __enter__(self) -> Interruptions:
-        # A shell starts jobs in the background with Ctrl-C ignored.
-        is_ignored = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
-        numbers = [number for number in SIGNALS if number != signal.SIGINT or not is_ignored]
-        self._handlers.enter_context(handling(numbers, self._note))
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+        self._signal.__enter__()
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._handlers.close()
+        self._signal.__exit__()
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
-        is_repeated = self._signal == number
-        self._signal = signal.Signals(number)
-        if is_repeated and number == signal.SIGINT:
-            raise KeyboardInterrupt
-        if is_repeated or not self._is_first() or link.folder():
+    def _announce(self, number: int) -> None:
+        if not self._is_first() or link.folder():
             return
         # `print` must not be called while the interrupted code is printing.
         if number == signal.SIGINT:
@@ -173,12 +161,12 @@ class Interruptions:
     @property
     def is_interrupted(self) -> bool:
         """Whether this process has received Ctrl-C."""
-        return self._signal == signal.SIGINT
+        return self._signal.received == signal.SIGINT
 
     @property
     def has_signal(self) -> bool:
         """Whether this process has received a signal to stop."""
-        return self._signal is not None
+        return self._signal.received is not None
 
     def wants_to_stop(self) -> bool:
         """Return whether a signal or the launcher has asked this process to stop."""
@@ -190,7 +178,7 @@ class Interruptions:
             return Request.STOP
         if self._has_diverged():
             return Request.END_DIVERGED
-        if is_due and self._is_first():
+        if (is_due and self._is_first()) or self._wants_checkpoint():
             return Request.SAVE
         now = time.monotonic()
         if not self._interval or not self._is_first() or now - self._last_save < self._interval:
@@ -205,15 +193,10 @@ class Interruptions:
             is_due: lets process 0 ask for a checkpoint.
             stage: of the checkpoint that this process writes.
         """
-        self._calls += 1
-        if self._calls < self._steps and not is_due:
+        if not self._votes.count_step() and not is_due:
             return Request.NOTHING, 0
-        now = time.monotonic()
-        milliseconds = max(1, round(1000 * (now - self._last_call) / self._calls))
-        request, slowest, stage = self._compare([self.own(is_due), milliseconds, stage])
-        self._calls, self._last_call = 0, now
-        # Nothing is known before the second call.
-        self._steps = max(1, min(MAX_STEPS, 1000 // slowest)) if slowest else 1
+        request, slowest, stage = self._compare([self.own(is_due), self._votes.milliseconds(), stage])
+        self._votes.restart(slowest)
         return Request(request), stage
 
 

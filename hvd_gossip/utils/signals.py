@@ -1,19 +1,86 @@
-"""Signal handlers that do not keep forked children from being terminated."""
+"""Signals that ask a job to stop, and the votes by which all its processes learn of one in the same step."""
 
 from __future__ import annotations
 
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from types import FrameType
 from typing import Any
 
-__all__ = ["handling"]
+__all__ = ["STOP_SIGNALS", "StopSignal", "VoteSchedule", "handling"]
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
+"""What schedulers send before they end or preempt a job, and Ctrl-C."""
+MAX_STEPS_PER_VOTE = 64
 
 _replaced: list[tuple[Callable[..., None], Any]] = []
 """Our handlers for SIGTERM, each with the one that it has replaced."""
 _forking = threading.local()
+
+
+class StopSignal:
+    """A context in which `STOP_SIGNALS` are only noted, because a handler must not call MPI.
+
+    A second Ctrl-C raises `KeyboardInterrupt`.
+
+    Args:
+        announce: Called from the handler with each new kind of signal.
+
+    Attributes:
+        received: The last signal, or None.
+    """
+
+    def __init__(self, announce: Callable[[int], None] = lambda number: None) -> None:
+        self.received: int | None = None
+        self._announce = announce
+        self._handlers = ExitStack()
+
+    def __enter__(self) -> StopSignal:
+        # A shell starts jobs in the background with Ctrl-C ignored.
+        is_ignored = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
+        numbers = [number for number in STOP_SIGNALS if number != signal.SIGINT or not is_ignored]
+        self._handlers.enter_context(handling(numbers, self._note))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._handlers.close()
+
+    def _note(self, number: int, frame: FrameType | None) -> None:
+        if number != self.received:
+            self.received = number
+            self._announce(number)
+        elif number == signal.SIGINT:
+            raise KeyboardInterrupt
+
+
+class VoteSchedule:
+    """Chooses the steps after which processes vote: about once a second, and the same steps on all of them.
+
+    Each vote includes the maximum of `milliseconds`, which all processes then pass to `restart`.
+    """
+
+    def __init__(self) -> None:
+        self.restart(0)
+
+    def count_step(self) -> bool:
+        """Count a step, and return whether a vote follows it."""
+        self._steps += 1
+        return self._steps >= self._interval
+
+    def milliseconds(self) -> int:
+        """Return the mean duration of this process's steps since the last vote."""
+        return max(1, round(1000 * (time.monotonic() - self._start) / max(1, self._steps)))
+
+    def restart(self, slowest: int) -> None:
+        """Schedule the next vote from the milliseconds per step of the slowest process, or 0 if they are unknown."""
+        self._steps = 0
+        self._start = time.monotonic()
+        self._interval = min(MAX_STEPS_PER_VOTE, 1000 // slowest) if slowest else 1
 
 
 @contextmanager
@@ -33,7 +100,7 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[..., None]) ->
             if signal.getsignal(number) is handler:
                 signal.signal(number, previous)
         if signal.SIGTERM in earlier:
-            _replaced.pop()
+            _replaced.remove((handler, earlier[signal.SIGTERM]))
 
 
 def _block() -> None:

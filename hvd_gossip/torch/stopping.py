@@ -1,0 +1,101 @@
+"""Lets a script save and exit when a signal announces the end of its job."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import torch
+
+from hvd_gossip.comm.collectives.coordinator import Handle
+from hvd_gossip.comm.collectives.process_set import coordinator_of, global_process_set
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.torch.collective_ops.allreduce import allreduce_async
+from hvd_gossip.torch.collective_ops.reduce_op import Max
+from hvd_gossip.torch.collective_ops.submission import synchronize
+from hvd_gossip.torch.engine.registry import has_own_pace
+from hvd_gossip.utils.signals import StopSignal, VoteSchedule
+
+__all__ = ["should_stop"]
+
+_votes: dict[world.World, StopVotes] = {}
+
+
+def should_stop() -> bool:
+    """Return whether SIGUSR1, SIGTERM or Ctrl-C has asked any rank to stop. Call it on all ranks after each step.
+
+    The first call waits for all ranks, and installs the signal handlers. Make it right after `init`, so that forked
+    data loader workers survive SIGUSR1 too. Later, the ranks vote in the background about once a second. All of them
+    get True in the same step, within two votes of the signal, and in every call after that.
+
+    With uneven shards or an asynchronous algorithm, ranks have no common last step. Leave the loop on True, call
+    `join`, and call this function again: the first call after `join` returns the same value on all ranks.
+
+    Raises:
+        ValueError: If `init` has not been called.
+        KeyboardInterrupt: Anywhere in the script, on a second Ctrl-C.
+
+    Example:
+        >>> import sys, hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> for step in range(100):
+        ...     if hvd.should_stop():
+        ...         sys.exit(75)  # after saving a checkpoint
+        >>> hvd.shutdown()
+    """
+    ranks = world.current()
+    if ranks not in _votes:
+        cleanups = ExitStack()
+        _votes[ranks] = StopVotes(cleanups.enter_context(StopSignal()))
+        cleanups.callback(_votes.pop, ranks)
+        ranks.register_cleanup(cleanups.close)
+    return _votes[ranks].after_step()
+
+
+class StopVotes:
+    """Votes by `allreduce_async`, which also works without ranks that have joined or died.
+
+    A vote is read when the next one is due, so that it delays a step only if a rank is that far behind.
+    """
+
+    def __init__(self, signal: StopSignal) -> None:
+        self._signal = signal
+        self._schedule = VoteSchedule()
+        self._pending: Handle | None = None
+        self._is_stopped = False
+        self._has_schedule = False
+        coordinator_of(global_process_set).before_join = self._leave
+
+    def after_step(self) -> bool:
+        """Vote if that is due, and return whether the ranks have decided to stop."""
+        if not self._has_schedule:
+            self._has_schedule = True
+            self._start()
+            self._read()
+            self._schedule.restart(0)
+        elif not self._is_stopped and self._schedule.count_step() and not self._would_wait_for_straggler():
+            slowest = self._read()
+            if not self._is_stopped:
+                self._start()
+            self._schedule.restart(slowest)
+        return self._is_stopped
+
+    def _leave(self) -> None:
+        """Prepare for `join`, after which the ranks have counted different numbers of steps."""
+        self._read()
+        self._has_schedule = False
+
+    def _would_wait_for_straggler(self) -> bool:
+        return self._pending is not None and has_own_pace() and not self._pending.done()
+
+    def _start(self) -> None:
+        ballot = torch.tensor([self._signal.received is not None, self._schedule.milliseconds()], device="cpu")
+        self._pending = allreduce_async(ballot, name="should_stop", op=Max)
+
+    def _read(self) -> int:
+        """Finish the pending vote. Return the milliseconds per step of the slowest rank, or 0 without a vote."""
+        if self._pending is None:
+            return 0
+        has_signal, slowest = synchronize(self._pending).tolist()
+        self._pending = None
+        self._is_stopped |= bool(has_signal)
+        return int(slowest)

@@ -24,6 +24,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from hvd_gossip.membership import link
 from hvd_gossip.membership.commits import list_commits, rating, remove_folder
 from hvd_gossip.membership.messages import Report
@@ -61,10 +63,10 @@ class Rank:
     def seconds_stopped(self) -> float:
         """Return for how long this process has been seen to be suspended."""
         try:
-            state = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0]
-        except (OSError, IndexError):
-            state = ""
-        self.stopped_since = (self.stopped_since or time.monotonic()) if state == "T" else None
+            is_stopped = psutil.Process(self.pid).status() == psutil.STATUS_STOPPED
+        except psutil.Error:
+            is_stopped = False
+        self.stopped_since = (self.stopped_since or time.monotonic()) if is_stopped else None
         return time.monotonic() - self.stopped_since if self.stopped_since else 0.0
 
 

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from hvd_gossip.utils.limits import RANGES, Replicas
+
 __all__ = ["LOCAL_HOST", "Host", "count_slots", "merge_hosts", "parse_host", "usable_hosts", "without_comment"]
 
 LOCAL_HOST = "localhost"
@@ -59,6 +61,9 @@ def without_comment(line: str) -> str:
 def parse_host(text: str) -> Host | None:
     """Return the host of a line without comment, or None if it is none.
 
+    Raises:
+        ValueError: it has more slots than a job can have ranks.
+
     Example:
         >>> parse_host("node1:4") == parse_host("node1 slots = 4") == Host("node1", 4)
         True
@@ -72,7 +77,11 @@ def parse_host(text: str) -> Host | None:
     options = tuple(word for word in words if not SLOTS.fullmatch(word))
     if len(counts) > 1 or not all(map(OPTION.fullmatch, options)):
         return None
-    return Host(match["name"], counts[0] if counts else None, options)
+    host = Host(match["name"], counts[0] if counts else None, options)
+    _, most = RANGES[Replicas]
+    if max(host.slots or 0, host.limit or 0) > most:
+        raise ValueError(f"A host can have at most {most:,} slots, but got {text[:80]!r}.")
+    return host
 
 
 def merge_hosts(hosts: Sequence[Host]) -> list[Host]:

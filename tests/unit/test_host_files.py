@@ -123,3 +123,9 @@ def test_the_script_for_pbs_writes_slots(tmp_path):
 )
 def test_the_limits_of_a_repeated_host_add_up_with_its_slots(lines, merged):
     assert hosts.format_hosts(list(map(hosts.parse_host, lines)), "Open MPI") == merged + "\n"
+
+
+@pytest.mark.parametrize("line", ["a slots=200001", "a:1000000000", "a max_slots=200001"])
+def test_an_absurd_number_of_slots_is_refused(line):
+    with pytest.raises(ValueError, match="at most 200,000 slots"):
+        hosts.parse_host(line)

@@ -10,6 +10,7 @@ import math
 import os
 import re
 import shutil
+import sys
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import replace
@@ -21,6 +22,7 @@ from hvd_gossip.cli.hosts import batch_hostfile, prepare_hostfile, read_hosts
 from hvd_gossip.cli.mpirun import mpi_family, mpirun_kind, mpirun_version
 from hvd_gossip.cli.mpirun_commands import MPIRUN_COMMANDS
 from hvd_gossip.cli.ranks import Ranks
+from hvd_gossip.cli.supervisor import Supervisor
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
 from hvd_gossip.comm.runtime.placement_check import request_variable, requires_gpus
 
@@ -32,6 +34,7 @@ __all__ = [
     "choose_launcher",
     "command_line",
     "hostfile",
+    "is_open_mpi",
     "launcher_of",
     "prepare_srun",
     "program_words",
@@ -223,6 +226,8 @@ def prepare_srun(ranks: Ranks, environment: MutableMapping[str, str]) -> list[st
         # With Slurm's default, a rank can get a message while it is still in MPI_Init, and crash.
         environment["SLURM_PMIX_FENCE"] = "ring"
         words.append("SLURM_PMIX_FENCE=ring")
+    # srun would answer the first Ctrl-C with a status report, and not pass it on.
+    environment.setdefault("SLURM_DISABLE_STATUS", "1")
     return ["env", *words] if words else []
 
 
@@ -323,10 +328,18 @@ def flags(options: Mapping[str, object]) -> list[str]:
 
 
 def start(words: list[str], program: str) -> NoReturn:
-    """Replace this process by a launcher, so that signals reach it; the arguments are those of `check_programs`."""
+    """Run a launcher, and exit with its status; the arguments are those of `check_programs`."""
     check_programs(words, program)
+    if is_open_mpi(words):
+        sys.exit(Supervisor(hides_interrupts=True).run(words))
+    # Other launchers pass Ctrl-C on to the ranks, and replace this process so that all signals reach them.
     with writable_temporary_folder():
         os.execvp(words[0], words)
+
+
+def is_open_mpi(words: Sequence[str]) -> bool:
+    """Return whether a command of `command_line` starts Open MPI's launcher."""
+    return launcher_of(words) == "mpirun" and mpirun_kind(mpirun_version(os.environ)) == "Open MPI"
 
 
 def check_programs(words: list[str], program: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -11,13 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import FrameType
 
 from hvd_gossip.cli.hosts import read_hosts
-from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile
-from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
+from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile, is_open_mpi
+from hvd_gossip.cli.supervisor import Supervisor
 from hvd_gossip.membership.hosts import usable_hosts
-from hvd_gossip.membership.messages import FINAL_STATUSES, STOPPED_STATUS
+from hvd_gossip.membership.messages import FINAL_STATUSES
 
 __all__ = ["STALL_SHUTDOWN_SECONDS", "list_hosts", "make_elastic", "run_with_restarts"]
 
@@ -27,44 +25,6 @@ PROBE_SECONDS = 30
 """Time in which a host must have run a program to count as alive."""
 MAX_PROBES = 32
 """Hosts that are probed at the same time."""
-
-
-class Supervisor:
-    """Runs one command after the other, and hands on to it the signals that this process gets.
-
-    Attributes:
-        signal: the last one, or None.
-    """
-
-    def __init__(self) -> None:
-        self.signal: int | None = None
-        self._process: subprocess.Popen[bytes] | None = None
-        self._early_signals: list[int] = []
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-            signal.signal(number, self._hand_on)
-
-    def _hand_on(self, number: int, frame: FrameType | None) -> None:
-        self.signal = number
-        # A terminal sends an interrupt to the launcher too.
-        if number == signal.SIGINT:
-            return
-        if self._process:
-            self._process.send_signal(number)
-        else:
-            self._early_signals.append(number)
-
-    def run(self, words: Sequence[str]) -> int:
-        """Run a command, unless a signal has come before, and return its exit status as a shell does."""
-        self._process = None
-        if self.signal:
-            return STOPPED_STATUS
-        with writable_temporary_folder():
-            self._process = subprocess.Popen(words)
-        # The command already runs before `Popen` returns.
-        for number in self._early_signals:
-            self._process.send_signal(number)
-        status = self._process.wait()
-        return status if status >= 0 else 128 - status
 
 
 def run_with_restarts(
@@ -91,7 +51,7 @@ def run_with_restarts(
         raise ValueError("--max_restarts needs the number of ranks. Set it with -n.")
     # A job that waits for a rank on a host that hangs would never start again.
     os.environ.setdefault("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", STALL_SHUTDOWN_SECONDS)
-    supervisor = Supervisor()
+    supervisor = Supervisor(hides_interrupts=is_open_mpi(command(program, ranks)))
     for number in range(1, limit + 2):
         status = supervisor.run(command(program, ranks))
         if status in FINAL_STATUSES or supervisor.signal or (status == 0 and goes_on(program)):

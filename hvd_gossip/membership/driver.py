@@ -86,7 +86,8 @@ class Driver:
             if discovery:
                 cleanup.callback(discovery.close)
             end = self._loop()
-        return end.status
+        is_interrupted = end.status == messages.STOPPED_STATUS and signal.SIGINT in self._signals
+        return 128 + signal.SIGINT if is_interrupted else end.status
 
     def _post(self, function: Callable[..., None], *arguments: object) -> None:
         """Let the main thread call a function."""
@@ -95,8 +96,8 @@ class Driver:
     def _loop(self) -> Exit:
         heartbeat = 0.0
         while True:
-            # A second signal, Ctrl-C and a closed terminal do not wait for a commit.
-            if self._signals[1:] or {signal.SIGINT, signal.SIGHUP}.intersection(self._signals):
+            # A second signal and a closed terminal do not wait for a commit.
+            if self._signals[1:] or signal.SIGHUP in self._signals:
                 return Exit(128 + self._signals[-1])
             if self._signals:
                 self._membership.stop()

@@ -16,7 +16,7 @@ from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, launcher_of, start
 from hvd_gossip.cli.main import main
-from hvd_gossip.cli.restarts import Supervisor
+from hvd_gossip.cli.supervisor import Supervisor
 from hvd_gossip.comm.runtime.launcher import RANK, REMOTE_SHELL, SIZE
 from hvd_gossip.utils.compiled import load_library
 
@@ -209,8 +209,8 @@ def test_a_dry_run_prints_the_command(capsys: pytest.CaptureFixture) -> None:
     [
         (["--launcher", "jsrun", "-n", "2", "train"], "jsrun is not on the PATH"),
         (["-n", "2"], "The program to launch is missing"),
-        (["-n", "0", "train"], "n must be a positive integer, but got 0"),
-        (["--launcher", "ssh", "train"], "launcher must be one of srun, jsrun, flux, mpirun, but got ssh"),
+        (["-n", "0", "train"], "n must be an integer from 1 to 200,000, but got 0"),
+        (["--launcher", "ssh", "train"], "invalid choice: 'ssh'"),
     ],
 )
 def test_a_mistake_ends_with_status_2(capsys: pytest.CaptureFixture, arguments: list[str], text: str) -> None:
@@ -263,8 +263,8 @@ def test_ranks_start_again_unless_the_user_or_a_signal_ended_them(
 
 
 def test_a_signal_that_arrives_while_the_command_starts_reaches_it(monkeypatch):
-    def start(words, popen=subprocess.Popen):
-        process = popen(words)
+    def start(words, popen=subprocess.Popen, **options):
+        process = popen(words, **options)
         supervisor._hand_on(signal.SIGTERM, None)
         return process
 

@@ -1,0 +1,51 @@
+"""Jobs that stop on Ctrl-C or another signal without losing their progress."""
+
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+
+import psutil
+import pytest
+from harness import LIMIT, SCRIPTS, finish, restore_signals, start
+from nodes import wait_for
+
+
+def launch(*words):
+    """Start `hvd-gossip launch` in a process group of its own, as a shell does."""
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    command = ["hvd-gossip", "launch", *map(str, words)]
+    return subprocess.Popen(command, **streams, text=True, start_new_session=True, preexec_fn=restore_signals)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("options", [(), ("--max_restarts", "1")], ids=str)
+def test_ctrl_c_lets_the_ranks_of_launch_save(python, tmp_path, options):
+    process = launch("-n", "2", *options, *python, SCRIPTS / "stoppable_training.py", tmp_path, "0.2")
+    wait_for((tmp_path / "training").exists, "the job does not train", LIMIT)
+    os.killpg(process.pid, signal.SIGINT)
+    job = finish(process)
+    assert job.status == 130, job.text
+    assert sorted(path.name for path in tmp_path.glob("*.pt")) == ["checkpoint0.pt", "checkpoint1.pt"]
+
+
+@pytest.mark.parametrize("second", [signal.SIGINT, signal.SIGKILL], ids=["ctrl_c", "kill"])
+def test_a_rank_that_ignores_ctrl_c_ends_with_a_second_signal(tmp_path, second):
+    loop = f"trap 'touch {tmp_path}/signaled' USR1; echo $$ >{tmp_path}/pid; while :; do sleep 0.1; done"
+    process = launch("-n", "1", "sh", "-c", loop)
+    path = Path(tmp_path, "pid")
+    wait_for(lambda: path.exists() and path.read_text(), "the rank does not start", LIMIT)
+    rank = psutil.Process(int(path.read_text()))
+    os.killpg(process.pid, signal.SIGINT)
+    wait_for((tmp_path / "signaled").exists, "the rank gets no signal", LIMIT)
+    process.send_signal(second)
+    assert finish(process).status == (130 if second == signal.SIGINT else -second)
+    rank.wait(LIMIT)
+
+
+def test_survivors_stop_in_the_same_step(python):
+    mpirun = ("mpirun", "--with-ft", "ulfm", "-n", "3")
+    job = finish(start(0, *mpirun, *python, SCRIPTS / "stops_without_a_rank.py")).check()
+    first, second = re.findall(r"stopped (\d+) of 2", job.out)
+    assert int(first) == int(second) >= 10

@@ -8,15 +8,18 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
 import slurm
+import torch
 import yaml
-from harness import ROOT, SCRIPTS, Job, assert_same_run, records
+from harness import ROOT, SCRIPTS, Job, assert_same_run, records, start
 from image_folders import write_cifar
+from test_containers import build_sif
 
 from hvd_gossip.dbench.resources import without_resources
 
@@ -86,10 +89,10 @@ def srun(cluster: dict[str, str]) -> Callable[..., Job]:
 def submit(cluster: dict[str, str], tmp_path: Path) -> Callable[..., str]:
     """Submit a batch script of the project, and return the number of the job."""
 
-    def call(*words: str) -> str:
+    def call(*words: str, folder: Path = ROOT) -> str:
         command = ["sbatch", "--parsable", f"--output={tmp_path}/%j.log", *words]
         return subprocess.run(
-            command, env=cluster, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True
+            command, env=cluster, cwd=folder, capture_output=True, text=True, timeout=60, check=True
         ).stdout.strip()
 
     return call
@@ -218,6 +221,69 @@ def test_a_requeued_job_equals_one_that_nobody_interrupts(
     within = f", and {steps} steps of the next one" if int(steps) else ""
     assert f"{epochs} are already done{within}\n" in job.out
     assert_same_run(run, undisturbed)
+
+
+@pytest.fixture
+def check_own_script(cluster, submit, finish, tmp_path) -> Callable[..., None]:
+    """Check that a user's script resumes exactly in a requeued job, with a job script outside the checkout."""
+
+    def call(prefix: Sequence[str], python: Sequence[str], *packages: str) -> None:
+        shutil.copy(SCRIPTS / "stoppable_training.py", tmp_path / "train.py")
+        (tmp_path / "job.sh").write_bytes(subprocess.check_output([*prefix, "hvd-gossip", "job", "slurm_srun"]))
+
+        def train(name: str, seconds: str) -> str:
+            (tmp_path / name).mkdir()
+            program = (*python, "train.py", name, seconds, *packages)
+            return submit("--nodes=2", "--ntasks-per-node=1", "job.sh", *program, folder=tmp_path)
+
+        finish(train("undisturbed", "0")).check()
+        number = train("requeued", "0.5")
+        slurm.wait_for((tmp_path / "requeued/training").exists, "the job does not train", LIMIT)
+        slurm.output(cluster, "scancel", "--batch", "--signal=USR1", number)
+        assert "the job will resume after restart 1 of at most 10" in finish(number).check().out
+        assert 3 < torch.load(tmp_path / "requeued/checkpoint0.pt")["step"] < 200
+        for name in ("final0.pt", "final1.pt"):
+            weights, expected = (torch.load(tmp_path / run / name) for run in ("requeued", "undisturbed"))
+            torch.testing.assert_close(weights, expected, rtol=0, atol=0)
+
+    return call
+
+
+def test_a_users_script_is_requeued_by_a_generated_job_script(check_own_script, python):
+    check_own_script((), python)
+
+
+@pytest.fixture
+def image(shared_cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
+    """An image with einops."""
+    path = tmp_path / "lab.sif"
+    # The cluster's network reaches no package mirror.
+    shared_cluster.close()
+    try:
+        build_sif(path, "einops>=0.8,<1")
+    finally:
+        shared_cluster.restart()
+    yield path
+    path.unlink()
+
+
+@pytest.mark.exhaustive
+def test_a_users_script_is_requeued_in_an_image_with_its_packages(image, cluster, check_own_script, monkeypatch):
+    # The jobs run as root, who may lack some capabilities, and must not find the package of the checkout.
+    monkeypatch.setitem(cluster, "APPTAINER_NO_PRIVS", "1")
+    monkeypatch.setitem(cluster, "PYTHONPATH", "")
+    inside = ("apptainer", "exec", "--no-privs", "--cleanenv", str(image))
+    programs = subprocess.check_output([*inside, "ls", "/opt/hvd_gossip/.venv/bin", "/usr/bin"], text=True).split()
+    assert not {"cmake", "mypy", "pre-commit", "pytest", "ruff", "sphinx-build"}.intersection(programs)
+    check_own_script(inside, ["python"], "einops")
+
+
+def test_launch_passes_ctrl_c_on_through_srun(cluster, tmp_path):
+    loop = f"trap 'echo saved; exit 130' INT; touch {tmp_path}/ready; while :; do sleep 0.1; done"
+    process = start(0, "hvd-gossip", "launch", "--launcher", "srun", "-n", "1", "sh", "-c", loop, **cluster)
+    slurm.wait_for((tmp_path / "ready").exists, "the rank does not start", LIMIT)
+    process.send_signal(signal.SIGINT)
+    assert (process.communicate(timeout=LIMIT)[0], process.returncode) == ("saved\n", 130)
 
 
 def test_a_canceled_job_does_not_come_back(cluster, submit, finish, gossip_train, tmp_path):

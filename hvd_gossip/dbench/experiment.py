@@ -6,8 +6,8 @@ centralized implementations C_… and decentralized ones D_….
 
 from __future__ import annotations
 
-import copy
 import dataclasses
+import json
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -27,7 +27,7 @@ from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.limits import Replicas, Runs
-from hvd_gossip.utils.options import Parser, flatten, option_types, to_dataclass
+from hvd_gossip.utils.options import flatten, option_types
 
 __all__ = [
     "BUDGETS",
@@ -183,35 +183,12 @@ class RunSpec:
         return self.folder.name
 
     def config(self) -> TrainConfig:
-        """Return the configuration that hvd-gossip train reads from the options.
-
-        Raises:
-            ValueError: an option is unknown, or a value is impossible.
-        """
-        # Parsing is slow, and the runs of an implementation differ only in values that the experiment has checked.
-        shared = {name: value for name, value in self.options.items() if name not in ENTRIES}
-        config = copy.deepcopy(parse_arguments(*to_arguments(shared)))
-        config.extension = self.options.get("extension")
-        config.run = self.options.get("run")
-        config.seed = self.options.get("seed", config.seed)
-        config.lr.base = self.options.get("lr.base")
+        """Return the configuration that hvd-gossip train reads from the options."""
+        config = TrainConfig()
+        for name, value in self.options.items():
+            group, _, key = name.rpartition(".")
+            setattr(getattr(config, group) if group else config, key, value)
         return config
-
-
-@lru_cache(maxsize=256)
-def parse_arguments(*arguments: str) -> TrainConfig:
-    """Return the configuration that hvd-gossip train reads from its arguments."""
-    parser = train_parser()
-    return to_dataclass(TrainConfig, parser.instantiate(parser.parse_args(list(arguments))))
-
-
-@lru_cache(maxsize=1)
-def train_parser() -> Parser:
-    """Return a parser of the options of hvd-gossip train."""
-    # Abbreviated options would be accepted here and then be missed where options are looked up by name.
-    parser = Parser(allow_abbrev=False)
-    parser.add_dataclass(TrainConfig)
-    return parser
 
 
 def run_specs(experiment: Experiment, best: Mapping[tuple[str, int], float] | None = None) -> list[RunSpec]:
@@ -403,6 +380,9 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
     arguments = []
     for name, value in options.items():
         text = str(value).lower() if isinstance(value, bool) else str(value)
+        if isinstance(value, list) and "\\" in text:
+            # YAML does not read Python's escapes within single quotes.
+            text = json.dumps(value, ensure_ascii=False)
         # After a blank, a value with a dash at its beginning would be taken for an option.
         arguments += [f"--{name}={text}"] if text.startswith("-") else [f"--{name}", text]
     return arguments

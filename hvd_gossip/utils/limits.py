@@ -24,7 +24,10 @@ def integers(name: str, lowest: int, highest: int) -> type:
 
 
 if TYPE_CHECKING:
-    Replicas = Epochs = Runs = Workers = int
+    Replicas = int
+    Epochs = int
+    Runs = int
+    Workers = int
 else:
     Replicas = integers("Replicas", 1, 200_000)
     Epochs = integers("Epochs", 1, 1_000_000)

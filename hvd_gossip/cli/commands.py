@@ -136,23 +136,9 @@ def export(arguments: Any) -> None:
 def graph(arguments: Any) -> None:
     """Print a table or JSON of graphs, and plot them on request."""
     from hvd_gossip.cli import graph_tables
-    from hvd_gossip.graphs.analysis.summary import describe
-    from hvd_gossip.utils.tables import print_table
 
-    graph_tables.check_size(arguments.n)
     check_plot(arguments.plot)
-    schedules, warnings = graph_tables.build_schedules(arguments.graphs, arguments.n, arguments.seed, arguments.weights)
-    for message in warnings:
-        print(printable(f"hvd-gossip: warning: {message}"), file=sys.stderr)
-    options = (arguments.round, arguments.epoch, arguments.epsilon, arguments.parameters, arguments.bytes_per_parameter)
-    descriptions = [describe(schedule, *options) for schedule in schedules]
-    if arguments.json:
-        print(*map(graph_tables.description_json, descriptions), sep="\n")
-    else:
-        print_table(graph_tables.description_table(descriptions))
-    if arguments.plot:
-        path = graph_tables.plot_graphs(schedules, descriptions, arguments.round, arguments.epoch, Path(arguments.plot))
-        print(printable(f"plot: {path}"), file=sys.stderr if arguments.json else sys.stdout)
+    graph_tables.run(arguments)
 
 
 def recommend(arguments: Any) -> None:
@@ -273,7 +259,7 @@ def doctor(arguments: Any) -> None:
     if arguments.network:
         text, is_split = network_report(), False
     else:
-        facts = checks.collect()
+        facts = checks.Facts()
         text, is_split = checks.report(facts), facts.split_problem is not None
     if is_first_rank():
         print(text)
@@ -289,17 +275,8 @@ def check_plot(path: str | None) -> None:
 
 
 COMMANDS: dict[str, Callable[[Any], None]] = {
-    "train": train,
-    "launch": launch,
-    "job": job,
-    "simulate": simulate,
-    "export": export,
-    "graph": graph,
-    "recommend": recommend,
-    "dbench": dbench,
-    "report": report,
-    "bench": bench,
-    "doctor": doctor,
+    command.__name__: command
+    for command in (train, launch, job, simulate, export, graph, recommend, dbench, report, bench, doctor)
 }
 """The subcommands by name; each takes the parsed arguments."""
 SINGLE_PROCESS_COMMANDS = ("launch", "job", "simulate", "export", "graph", "recommend", "dbench", "report")

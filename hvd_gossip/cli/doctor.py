@@ -9,11 +9,11 @@ import os
 import platform
 import resource
 import shutil
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
+from humanize import naturalsize
 
 from hvd_gossip.cli.mpirun import mpi_family, mpirun_version
 from hvd_gossip.comm.mixers.allreduce import horovod_sums_on_gpus
@@ -29,7 +29,7 @@ from hvd_gossip.utils.cores import count_cores, within_quota
 from hvd_gossip.utils.torch_builds import TESTED_TORCH, missing_kernels
 from hvd_gossip.utils.version import version
 
-__all__ = ["Facts", "advice", "collect", "report"]
+__all__ = ["Facts", "advice", "report"]
 
 THREAD_LEVELS = ("MPI_THREAD_SINGLE", "MPI_THREAD_FUNNELED", "MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE")
 PACKAGES = ("torch", "mpi4py", "horovod", "numpy", "networkx")
@@ -52,99 +52,45 @@ NETWORK_CHOICES = ("OMPI_MCA_btl", "UCX_TLS", "FI_PROVIDER")
 """Variables that choose what MPI sends messages by."""
 
 
-@dataclass(frozen=True)
 class Facts:
-    """What a rank knows of its job and its node.
+    """What a rank knows of its job and its node. All ranks collect these facts together.
 
-    Attributes:
-        library: the MPI library that Python uses, with its version.
-        mpirun: the path of the `mpirun` on the PATH, with its version.
-        launching_mpi: the MPI whose `mpirun` started the rank, or None.
-        size: number of processes that MPI sees.
-        launched: the variable in which the launcher tells the number of processes, and the number, or None.
-        split_problem: why each process believes to be alone, or None.
-        thread_level: of MPI, 0 to 3.
-        horovod_problem: why Horovod cannot be used, or None.
-        ranks: number of ranks on the node.
-        cores: number of cores that the ranks of the node may use together.
-        gpus: number of GPUs that PyTorch sees on the ranks of the node together.
-        has_gpu_driver: whether the node has a driver for GPUs of NVIDIA.
-        is_cuda_aware: whether MPI takes memory of GPUs.
-        rdma_devices: names of network devices with remote direct memory access.
-        is_fork_safe: whether processes that use such a device may fork.
-        variables: those that set how MPI starts and uses the network, or how ranks wait.
-        open_files: largest number of files that a process may open.
-        locked_memory: largest number of bytes that a process may lock.
-        shared_memory: free and total bytes of /dev/shm.
-        in_container: whether the rank runs in a container.
-        mpi_problem: why there is no MPI, with what to do, or None.
-        compiled_problem: why compiled parts of this package do not load, with what to do, or None.
-        is_fault_tolerant: whether Open MPI was started so that ranks can go on when others die.
-        transport: what "auto" takes for parameters on the device that "auto" takes, with the reason.
-        kernel_problems: for each kind of visible GPU that PyTorch has no kernels for, the build to install.
-        horovod_has_nccl: whether Horovod is built with NCCL, and so can sum on the GPUs.
+    Each attribute that is named a problem holds a message, or None.
     """
 
-    library: str
-    mpirun: str
-    launching_mpi: str | None
-    size: int
-    launched: tuple[str, int] | None
-    split_problem: str | None
-    thread_level: int
-    horovod_problem: str | None
-    ranks: int
-    cores: int
-    gpus: int
-    has_gpu_driver: bool
-    is_cuda_aware: bool
-    rdma_devices: list[str]
-    is_fork_safe: bool
-    variables: Mapping[str, str]
-    open_files: float
-    locked_memory: float
-    shared_memory: tuple[int, int]
-    in_container: bool
-    mpi_problem: str | None = None
-    compiled_problem: str | None = None
-    is_fault_tolerant: bool = False
-    transport: str = "mpi"
-    kernel_problems: tuple[str, ...] = ()
-    horovod_has_nccl: bool = True
+    def __init__(self) -> None:
+        self.mpi_problem = missing = MPI.library_problem()
+        self.library = "not found" if missing else mpi_library()
+        self.mpirun = mpirun_version()
+        self.launching_mpi = launcher.launching_mpi()
+        # The number of processes that MPI sees can differ from the one in the launcher's variable.
+        self.size = 1 if missing else MPI.COMM_WORLD.Get_size()
+        self.launched = launcher.read_variable(launcher.SIZE)
+        self.split_problem = None if missing else split_problem()
+        self.thread_level = 0 if missing else MPI.Query_thread()
+        self.is_fault_tolerant = launcher.is_fault_tolerant()
+        self.is_cuda_aware = not missing and staging.cuda_aware()
+        self.variables = {name: value for name, value in sorted(os.environ.items()) if name.startswith(SETTINGS)}
 
+        # The ranks of this node, and the cores and GPUs that they may use together.
+        own = (os.sched_getaffinity(0), gpu_ids())
+        node = [own] if missing else world.node_allgather(own)
+        self.ranks = len(node)
+        self.cores = within_quota(len(set().union(*(cores for cores, _ in node))))
+        self.gpus = len(set().union(*(gpus for _, gpus in node)))
+        self.has_gpu_driver = device.GPU_DRIVER.exists()
+        self.rdma_devices = rdma_devices()
+        self.is_fork_safe = is_fork_safe()
+        self.open_files = limit(resource.RLIMIT_NOFILE)
+        self.locked_memory = limit(resource.RLIMIT_MEMLOCK)
+        self.shared_memory = shared_memory()
+        self.in_container = in_container()
 
-def collect() -> Facts:
-    """Return the facts; all ranks call this function."""
-    missing, own = MPI.library_problem(), (os.sched_getaffinity(0), gpu_ids())
-    nodes = [own] if missing else world.node_allgather(own)
-    return Facts(
-        library="not found" if missing else mpi_library(),
-        mpirun=mpirun_version(),
-        launching_mpi=launcher.launching_mpi(),
-        size=1 if missing else MPI.COMM_WORLD.Get_size(),
-        launched=launcher.read_variable(launcher.SIZE),
-        split_problem=None if missing else split_problem(),
-        thread_level=0 if missing else MPI.Query_thread(),
-        horovod_problem=horovod.installation_problem(on_gpu=torch.cuda.is_available()),
-        ranks=len(nodes),
-        cores=within_quota(len(set().union(*(cores for cores, _ in nodes)))),
-        gpus=len(set().union(*(gpus for _, gpus in nodes))),
-        has_gpu_driver=Path("/proc/driver/nvidia/version").exists(),
-        is_cuda_aware=not missing and staging.cuda_aware(),
-        rdma_devices=rdma_devices(),
-        is_fork_safe=is_fork_safe(),
-        variables={name: value for name, value in sorted(os.environ.items()) if name.startswith(SETTINGS)},
-        open_files=limit(resource.RLIMIT_NOFILE),
-        locked_memory=limit(resource.RLIMIT_MEMLOCK),
-        shared_memory=shared_memory(),
-        in_container=in_container(),
-        mpi_problem=missing,
-        compiled_problem=compiled.loading_problem(),
-        is_fault_tolerant=launcher.is_fault_tolerant(),
-        transport="none" if missing or split_problem() else try_transport(),
-        kernel_problems=kernel_problems(),
-        horovod_has_nccl=horovod_sums_on_gpus(),
-    )
+        self.horovod_problem = horovod.installation_problem(on_gpu=torch.cuda.is_available())
+        self.compiled_problem = compiled.loading_problem()
+        self.transport = "none" if missing or self.split_problem else try_transport()
+        self.kernel_problems = kernel_problems()
+        self.horovod_has_nccl = horovod_sums_on_gpus()
 
 
 def try_transport() -> str:
@@ -192,11 +138,6 @@ def limit(kind: int) -> float:
     return math.inf if value == resource.RLIM_INFINITY else value
 
 
-def limit_text(value: float) -> str:
-    """Return a limit as text."""
-    return "unlimited" if math.isinf(value) else str(value)
-
-
 def shared_memory() -> tuple[int, int]:
     """Return the free and the total bytes of /dev/shm, zeros where it is missing."""
     if not Path("/dev/shm").is_dir():
@@ -219,7 +160,7 @@ def package_version(package: str) -> str:
 
 
 def describe_tested(installed: str) -> str:
-    """Return the version of PyTorch that this release is tested with, and a remark if another one is installed."""
+    """Return the version of PyTorch that hvd_gossip is tested with, and a remark if another one is installed."""
     if installed.startswith(f"{TESTED_TORCH}."):
         return TESTED_TORCH
     return f"{TESTED_TORCH}, not {installed}; if anything fails, run pip install 'torch=={TESTED_TORCH}.*'"
@@ -252,10 +193,10 @@ def lines(facts: Facts) -> Iterator[tuple[str, str]]:
     yield "CUDA-aware MPI", "yes" if facts.is_cuda_aware else "no"
     yield "network", ", ".join(facts.rdma_devices) or "TCP (no RDMA device)"
     yield "variables", " ".join(f"{name}={value}" for name, value in facts.variables.items()) or "none"
-    yield "open files", limit_text(facts.open_files)
-    yield "locked memory (bytes)", limit_text(facts.locked_memory)
+    yield "open files", "unlimited" if math.isinf(facts.open_files) else str(facts.open_files)
+    yield "locked memory", "unlimited" if math.isinf(facts.locked_memory) else naturalsize(facts.locked_memory)
     free, total = facts.shared_memory
-    yield "/dev/shm", f"{free / 1e6:,.0f} MB free of {total / 1e6:,.0f} MB" if total else "missing"
+    yield "/dev/shm", f"{naturalsize(free)} free of {naturalsize(total)}" if total else "missing"
 
 
 def report(facts: Facts) -> str:
@@ -285,6 +226,7 @@ def advice(facts: Facts) -> Iterator[str]:
 
 def check_launcher(facts: Facts) -> Iterator[str]:
     """Yield what prevents the launcher from starting ranks that see each other."""
+    is_srun = facts.launched and facts.launched[0].startswith("SLURM_")
     if facts.mpi_problem:
         yield facts.mpi_problem
     elif facts.split_problem and facts.in_container and facts.launching_mpi:
@@ -297,13 +239,7 @@ def check_launcher(facts: Facts) -> Iterator[str]:
         yield facts.split_problem
     elif facts.size == 1:
         yield from check_mpirun(facts)
-    elif facts.launched and facts.launched[0].startswith("SLURM_") and mpi_family(facts.library) == "Open MPI":
-        yield from check_srun(facts)
-
-
-def check_srun(facts: Facts) -> Iterator[str]:
-    """Yield what may end ranks of Open MPI in `MPI_Init` when `srun` starts them on several nodes."""
-    if "SLURM_PMIX_FENCE" not in facts.variables:
+    elif is_srun and mpi_family(facts.library) == "Open MPI" and "SLURM_PMIX_FENCE" not in facts.variables:
         yield (
             "With Slurm's default settings, ranks occasionally segfault in MPI_Init. Set SLURM_PMIX_FENCE=ring before "
             "srun, unless the cluster's mpi.conf has PMIxCollFence=ring."
@@ -357,8 +293,8 @@ def check_node(facts: Facts) -> Iterator[str]:
         yield f"{facts.ranks} ranks share {facts.gpus} GPUs. Start one rank per GPU, or request more GPUs."
     if facts.ranks > 1 and facts.shared_memory[0] < (needed := 2 * MODEL_BYTES * facts.ranks):
         yield (
-            f"/dev/shm has {facts.shared_memory[0] / 1e6:,.0f} MB free, but {facts.ranks} ranks need "
-            f"{needed / 1e6:,.0f} MB for ResNet-50 (twice the model size each) or fall back to slower messages. "
+            f"/dev/shm has {naturalsize(facts.shared_memory[0])} free, but {facts.ranks} ranks need "
+            f"{naturalsize(needed)} for ResNet-50 (twice the model size each) or fall back to slower messages. "
             "Delete old files there, or start the container with a larger --shm-size."
         )
     if facts.open_files < MIN_OPEN_FILES:

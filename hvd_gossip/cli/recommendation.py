@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
+import math
 import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hvd_gossip.cli import graph_tables
+from rich.table import Table
+
+from hvd_gossip.cli.graph_tables import check_size, format_number, format_rounds
+from hvd_gossip.graphs import plots
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
-from hvd_gossip.graphs.analysis.methods import MEMORY_BANDWIDTH, rank_methods
-from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, Training, recommend
+from hvd_gossip.graphs.analysis.methods import DDP, FOUR_BITS, GOSSIP, MARGIN, MEMORY_BANDWIDTH, Method, rank_methods
+from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, OVERLAP, TIE, Choice, Recommendation, Training, recommend
+from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.tables import print_table, terminal_table
 from hvd_gossip.utils.terminal import printable
 
@@ -119,7 +124,7 @@ def options_of(run: Run) -> str:
 
 def rank_by_step(arguments: Any) -> None:
     """Print methods by their estimated time to accuracy and graphs by their step time, and plot graphs on request."""
-    graph_tables.check_size(n := arguments.n)
+    check_size(n := arguments.n)
     job = {
         "n": n,
         "parameters": arguments.parameters or RESNET50_PARAMETERS,
@@ -137,18 +142,18 @@ def rank_by_step(arguments: Any) -> None:
     training = Training(machine=Machine(ranks_per_node, **links), **job)
     methods = rank_methods(training, arguments.memory_bandwidth, arguments.delayed_part)
     if arguments.json:
-        print(graph_tables.recommendation_json(methods, result, n, arguments.epsilon, assumptions(arguments)))
+        print(recommendation_json(methods, result, n, arguments.epsilon, assumptions(arguments)))
     else:
-        print_table(graph_tables.method_table(methods))
-        print_table(graph_tables.recommendation_table(result, n, arguments.epsilon, arguments.max_steps))
+        print_table(method_table(methods))
+        print_table(recommendation_table(result, n, arguments.epsilon, arguments.max_steps))
         print(f"computed for: {assumptions(arguments)}")
         if job["slowdown"] > 1:
             print("not ranked: --data.sharding balanced, with which a straggler costs only its own share")
-        print(printable(graph_tables.recommended_command(methods, result)))
+        print(printable(recommended_command(methods, result)))
         for name, reason in result.skipped.items():
             print(printable(f"skipped: {reason}" if name in reason else f"skipped: {name}: {reason}"))
     if arguments.plot:
-        path = graph_tables.plot_recommendation(result, n, arguments.epsilon, Path(arguments.plot))
+        path = plot_recommendation(result, n, arguments.epsilon, Path(arguments.plot))
         print(printable(f"plot: {path}"), file=sys.stderr if arguments.json else sys.stdout)
 
 
@@ -170,3 +175,154 @@ def assumptions(arguments: Any) -> str:
     if arguments.delayed_part is not None:
         parts.append(f"gossip delays {100 * arguments.delayed_part:.0f} % of its averages between nodes, as recorded")
     return "; ".join(parts)
+
+
+def recommendation_json(methods: list[Method], result: Recommendation, n: int, epsilon: float, assumptions: str) -> str:
+    """Return one JSON object with the ranked methods and graphs, and the skipped graphs; infinite values are null."""
+    ranked = [
+        {
+            "method": method.name,
+            "options": method.options,
+            "seconds_per_step": method.seconds,
+            "seconds_per_delayed_step": method.delayed_seconds,
+            "steps": method.steps,
+            "kernel_seconds_per_step": method.kernel_seconds,
+            "extra_copies": method.copies,
+        }
+        for method in methods
+    ]
+    choices = [
+        {
+            "graph": choice.graph,
+            "options": choice.options,
+            "degree": choice.degree,
+            "gap": choice.rate.gap,
+            "steps": choice.steps if math.isfinite(choice.steps) else None,
+            "bytes_per_exchange": choice.exchange.bytes,
+            "messages_per_exchange": choice.exchange.messages,
+            "seconds_per_exchange": choice.exchange.seconds,
+            "seconds_per_step": choice.seconds,
+            "reason": choice.reason,
+        }
+        for choice in result.choices
+    ]
+    others = {"skipped": result.skipped, "faster": result.faster, "assumptions": assumptions}
+    return json.dumps({"n": n, "epsilon": epsilon, "methods": ranked, "choices": choices, **others})
+
+
+def method_table(methods: list[Method]) -> Table:
+    """Return a table with one row for each method, best first."""
+    allreduce = next(method.cost for method in methods if method.name == "allreduce")
+    rows = [_method_row(method, allreduce) for method in methods]
+    title = "Estimated steps and time to full accuracy, relative to allreduce"
+    caption = None
+    if any(len(_step_range(method)) > 1 for method in methods):
+        caption = (
+            "The fraction of gossip's averages that overlap with the next step depends on the task, and can be 0. "
+            "So gossip is ranked by the longer time. Pass a run with --runs to use its recorded fraction.\n"
+        )
+    return terminal_table(rows, title, caption, wrapped=["options"])
+
+
+def _step_range(method: Method) -> list[float]:
+    """Return the shortest and the longest duration of a step, or a single one if they are the same."""
+    return sorted({method.delayed_seconds or method.seconds, method.seconds})
+
+
+def _method_row(method: Method, allreduce: float) -> dict[str, object]:
+    ends = _step_range(method)
+    return {
+        "method": method.name,
+        "ms/step": " to ".join(format_number(1e3 * seconds) for seconds in ends),
+        "kernel ms": format_number(1e3 * method.kernel_seconds),
+        "extra copies": "-" if method.copies is None else f"{method.copies:.1f}",
+        "steps": f"{method.steps:.2f}",
+        "time": " to ".join(f"{seconds * method.steps / allreduce:.2f}" for seconds in ends) if allreduce else "-",
+        "options": method.options,
+    }
+
+
+def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:
+    """Return a table with one row for each ranked graph, best first."""
+    title = (
+        f"Fixed graphs, which can lose accuracy. n = {n}; steps until {epsilon:g} of the disagreement remains.\n"
+        f"Sorted by ms/step, and by steps where times are within {100 * (TIE - 1):.0f} %. "
+        f"Graphs above {max_steps:g} steps come last."
+    )
+    return terminal_table(list(map(_recommendation_row, result.choices)), title, left=["options"], wrapped=["reason"])
+
+
+def _recommendation_row(choice: Choice) -> dict[str, object]:
+    gap = choice.rate.gap
+    return {
+        "graph": choice.graph,
+        "options": "awc, overlap" if choice.options == OVERLAP else choice.options,
+        "degree": choice.degree,
+        "gap": f"{gap:.4f}" if gap >= 1e-3 else f"{gap:.1e}",
+        "steps": format_rounds(choice.steps, gap),
+        "MB/exchange": format_number(choice.exchange.bytes / 1e6),
+        "ms/exchange": format_number(1e3 * choice.exchange.seconds),
+        "ms/step": format_number(1e3 * choice.seconds),
+        "reason": choice.reason,
+    }
+
+
+def recommended_command(methods: list[Method], result: Recommendation) -> str:
+    """Return the commands that train with the best method and the best graph, and options with shorter steps."""
+    best = next(choice for choice in result.choices if not choice.graph.startswith("allreduce"))
+    lines = [f"best: hvd-gossip train {methods[0].options}".rstrip()]
+    if methods[0].name == DDP:
+        lines = ["best: PyTorch's DistributedDataParallel"]
+    elif methods[0].name == FOUR_BITS:
+        lines = ["best: hvd.DistributedOptimizer without arguments, or DDP with hvd_gossip.ddp.int4_hook"]
+        lines.append("  If step times vary between ranks, gossip can be faster.")
+    elif methods[0].name != GOSSIP:
+        lines.append("  Tune its learning rate, and train for as many more steps as the first table says.")
+    fastest = min(methods, key=lambda method: method.cost)
+    if fastest.cost < methods[0].cost:
+        lines.append(
+            f"  It takes {methods[0].cost / fastest.cost:.2f} times as long as {fastest.name}. It needs no tuning, so "
+            f"it comes first unless it takes {MARGIN:g} times as long."
+        )
+    lines.append(f"best fixed graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip())
+    lines += _explain_rank(best, result.choices)
+    if result.faster:
+        lines.append(
+            "these options shorten its steps, but can lose accuracy or need more steps "
+            "(hvd-gossip dbench compares the time to accuracy):"
+        )
+    for options, seconds in result.faster.items():
+        graph = "" if "--graph" in options or "diloco" in options else f"--graph {shlex.quote(best.graph)} "
+        kept = best.options if "--compression" in options or ("periodic" in options and best.options != OVERLAP) else ""
+        lines.append(f"{format_number(1e3 * seconds):>8} ms  {graph}{options} {kept}".rstrip())
+    return "\n".join(lines)
+
+
+def _explain_rank(best: Choice, choices: list[Choice]) -> list[str]:
+    """Return lines on why the best graph precedes faster ones, and on an allreduce that is as good."""
+    lines = []
+    faster = [choice for choice in choices if choice.seconds < best.seconds and choice.steps > best.steps]
+    if faster:
+        rival = min(faster, key=lambda choice: choice.steps)
+        times = " vs. ".join(format_number(1e3 * choice.seconds) for choice in (rival, best))
+        steps = " vs. ".join(format_rounds(choice.steps, choice.rate.gap) for choice in (rival, best))
+        lines.append(f"  {rival.graph} is faster ({times} ms), but mixes more slowly (steps to consensus: {steps}).")
+    if choices[0] is not best and choices[0].seconds <= TIE * best.seconds:
+        lines.append(f"  {choices[0].graph} is about as fast or faster, and averages exactly.")
+    return lines
+
+
+def plot_recommendation(result: Recommendation, n: int, epsilon: float, path: Path) -> Path:
+    """Plot the ranked graphs as a bar chart into a PNG file, and return its path.
+
+    Raises:
+        ValueError: the file cannot be written, or no graph has a finite time.
+    """
+    points = {
+        f"{choice.graph} {choice.options.replace(OVERLAP, '--overlap true')}".strip(): (choice.seconds, choice.steps)
+        for choice in result.choices
+        if 0 < choice.steps < math.inf
+    }
+    if not points:
+        raise ValueError(f"there is nothing to plot: no graph of {counted(n)} has a finite time to consensus")
+    return plots.plot_recommendation(points, n, epsilon, path)

@@ -27,25 +27,15 @@ def is_terminal() -> bool:
         # This succeeds on the controlling terminal alone, which that of a launcher is not.
         os.tcgetpgrp(sys.stdout.fileno())
         return True
-    try:
-        return launcher_output().startswith(TERMINALS)
-    except OSError:
-        return False
+    import psutil
 
-
-def launcher_output() -> str:
-    """Return the standard output of the nearest ancestor that has another one; shells and containers hand theirs on.
-
-    Raises:
-        OSError: no such process is visible.
-    """
-    process = Path("/proc/self")
-    own = (process / "fd/1").readlink()
-    while (output := (process / "fd/1").readlink()) == own:
-        # The parent follows the name of the program, which may hold any byte, and its state.
-        parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
-        process = Path("/proc", parent.decode())
-    return str(output)
+    with contextlib.suppress(OSError, psutil.Error):
+        # Shells and containers hand their output on, so the launcher is the nearest ancestor with another one.
+        own = Path("/proc/self/fd/1").readlink()
+        for parent in psutil.Process().parents():
+            if (output := Path(f"/proc/{parent.pid}/fd/1").readlink()) != own:
+                return str(output).startswith(TERMINALS)
+    return False
 
 
 def printable(text: str, missing: Container[str] = ()) -> str:

@@ -372,7 +372,7 @@ def test_the_doctor_names_the_rank_whose_gpu_has_no_kernels(here, cuda):
     if here.rank == here.size - 1:
         cuda.capability = (7, 0)
         cuda.has_kernels = False
-    (line,) = [line for line in doctor.report(doctor.collect()).splitlines() if "has no kernels" in line]
+    (line,) = [line for line in doctor.report(doctor.Facts()).splitlines() if "has no kernels" in line]
     assert line.endswith(f"(ranks {here.size - 1})") == (here.size > 1)
 
 

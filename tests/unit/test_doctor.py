@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import os
 import sys
@@ -13,7 +12,6 @@ import pytest
 
 from hvd_gossip.bench.links import link_options
 from hvd_gossip.cli import doctor, mpirun
-from hvd_gossip.cli.doctor import Facts
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.graphs.analysis.machine import Link, parse_links
 
@@ -84,7 +82,7 @@ def test_versions_of_packages() -> None:
     assert doctor.package_version("no-such-package-anywhere") == "not installed"
 
 
-FACTS = Facts(
+FACTS = dict(  # noqa: C408
     library=OPEN_MPI,
     mpirun=MPIRUN,
     launching_mpi="Open MPI 5.0.11",
@@ -105,6 +103,12 @@ FACTS = Facts(
     locked_memory=math.inf,
     shared_memory=(10**9, 10**9),
     in_container=False,
+    mpi_problem=None,
+    compiled_problem=None,
+    is_fault_tolerant=False,
+    transport="mpi",
+    kernel_problems=(),
+    horovod_has_nccl=True,
 )
 """A made-up machine on which everything fits."""
 ALONE = {"size": 1, "launching_mpi": None, "launched": None}
@@ -115,7 +119,7 @@ MPICH = {"launching_mpi": "MPICH", "library": "MPICH Version: 5.0.2"}
 
 def advice(**changes: object) -> list[str]:
     """Return the advice for a machine with these differences."""
-    return list(doctor.advice(dataclasses.replace(FACTS, **changes)))  # type: ignore[arg-type]
+    return list(doctor.advice(SimpleNamespace(**FACTS | changes)))
 
 
 @pytest.mark.parametrize(
@@ -169,7 +173,11 @@ def test_no_advice_where_everything_fits(changes: dict[str, object]) -> None:
         ({"cores": 1}, "2 ranks share 1 core.", "OMPI_MCA_mpi_yield_when_idle=1"),
         ({"gpus": 0}, "PyTorch sees none", "--nv"),
         ({"gpus": 1}, "2 ranks share 1 GPUs", "Start one rank per GPU"),
-        ({"shared_memory": (64 * 10**6, 64 * 10**6)}, "/dev/shm has 64 MB free, but 2 ranks need 409 MB", "--shm-size"),
+        (
+            {"shared_memory": (64 * 10**6, 64 * 10**6)},
+            "/dev/shm has 64.0 MB free, but 2 ranks need 408.9 MB",
+            "--shm-size",
+        ),
         ({"open_files": 64}, "limit on open files is only 64", "ulimit -n"),
         ({"locked_memory": 65536}, "locked memory, which is limited", "ulimit -l unlimited"),
         ({"is_fork_safe": False}, "data loaders that fork", "RDMAV_FORK_SAFE=1"),
@@ -215,12 +223,12 @@ def test_several_problems_have_a_sentence_each() -> None:
 
 
 def test_the_report_ends_with_the_advice_or_says_that_there_is_none() -> None:
-    facts = dataclasses.replace(FACTS, **ALONE)  # type: ignore[arg-type]
+    facts = SimpleNamespace(**FACTS | ALONE)
     lines = doctor.report(facts).splitlines()
     assert lines[-1] == "no problem found"
     assert any(line.split()[:2] == ["MPI", "library"] and line.endswith(OPEN_MPI) for line in lines)
     assert any(line.split() == ["thread", "level", "MPI_THREAD_MULTIPLE"] for line in lines)
-    ends = doctor.report(dataclasses.replace(facts, thread_level=0, open_files=64)).splitlines()[-2:]
+    ends = doctor.report(SimpleNamespace(**vars(facts) | {"thread_level": 0, "open_files": 64})).splitlines()[-2:]
     assert [line[:2] for line in ends] == ["! ", "! "]
 
 

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
-from hvd_gossip.mixing.layout import Layout
+from hvd_gossip.mixing.layout import Layout, kind_of
 from hvd_gossip.utils.tensors import is_packed
 
 __all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "scale_for"]
@@ -34,8 +34,6 @@ MIN_DIRECT_LENGTH = 1 << 17
 
 UNPLANNED = torch.empty(0, dtype=torch.bool, device="cpu")
 """Stands in for a gradient that is missing or is not a plain tensor. No parameter has its dtype."""
-
-kind_of = attrgetter("shape", "dtype", "device")
 
 
 def scale_for(peers: int, is_nccl: bool = False) -> int:

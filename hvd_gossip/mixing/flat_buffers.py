@@ -6,12 +6,12 @@ import weakref
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import compress, count
-from operator import ne
+from operator import eq, ne
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.layout import Layout, Slot, alias
+from hvd_gossip.mixing.layout import Layout, Slot, alias, kind_of
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import count_tensors
 
@@ -91,6 +91,7 @@ class FlatParameters(Claim):
             buffer.data = vector
         self._views = [slot.view(self.buffers) for slot in self._layout.slots]
         self._addresses = list(map(Tensor.data_ptr, self._views))
+        self._kinds = list(map(kind_of, self._views))
         self._storages: dict[Slot, torch.UntypedStorage] = {}
         self._move_in(self._find_outside())
 
@@ -100,9 +101,10 @@ class FlatParameters(Claim):
             return []
         return [index for index, address in enumerate(addresses) if address != self._addresses[index]]
 
-    def _fits(self, index: int) -> bool:
-        parameter, view = self.parameters[index], self._views[index]
-        return (parameter.shape, parameter.dtype, parameter.device) == (view.shape, view.dtype, view.device)
+    def _find_fitting(self, indices: list[int]) -> list[int]:
+        """Return those of some parameters that still have the shape, the dtype and the device of their slots."""
+        kinds = map(kind_of, map(self.parameters.__getitem__, indices))
+        return list(compress(indices, map(eq, kinds, map(self._kinds.__getitem__, indices))))
 
     def _is_taken(self, index: int) -> bool:
         """Return whether a script still has the slot of a parameter that is outside, as after `old = p.data`."""
@@ -137,8 +139,9 @@ class FlatParameters(Claim):
     def gather(self) -> None:
         """Let the buffers hold all parameters, until `scatter`."""
         if outside := self._find_outside():
-            outside = self._move_in(list(filter(self._fits, outside)))
-            self._borrowed = [(self._views[i], self._views[i].clone()) for i in outside if self._is_taken(i)]
+            outside = self._move_in(self._find_fitting(outside))
+            taken = filter(self._is_taken, outside) if self._storages else ()
+            self._borrowed = [(self._views[i], self._views[i].clone()) for i in taken]
             self._copy([self._views[i] for i in outside], [self.parameters[i].data for i in outside])
         self._outside = outside
 
@@ -150,9 +153,11 @@ class FlatParameters(Claim):
             self._outside, self._borrowed = [], []
 
     def _copy(self, targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-        # One parameter may lie in the slot of another.
-        for target, source in zip(targets, [s.clone() for s in sources] if self._borrowed else sources, strict=True):
-            target.copy_(source)
+        if self._borrowed:
+            # One parameter may lie in the slot of another.
+            sources = [source.clone() for source in sources]
+        if targets:
+            torch._foreach_copy_(list(targets), list(sources))
 
     def __enter__(self) -> list[Tensor]:
         self.gather()
@@ -208,7 +213,8 @@ class FlatParameters(Claim):
 
     def has_room_for(self, parameters: Sequence[Tensor]) -> bool:
         """Return whether these are the parameters, with the shapes, dtypes and devices that they had."""
-        return list(map(id, parameters)) == self._ids and all(map(self._fits, self._find_outside()))
+        outside = self._find_outside()
+        return list(map(id, parameters)) == self._ids and self._find_fitting(outside) == outside
 
 
 class FlatGradients:

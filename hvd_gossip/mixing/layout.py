@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -12,10 +13,12 @@ from torch.nn.parameter import UninitializedParameter
 
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Layout", "Slot", "alias", "check_tensors"]
+__all__ = ["Layout", "Slot", "alias", "check_tensors", "kind_of"]
 
 ALIGNMENT = 64
 """Bytes to which every tensor is aligned, as torch aligns its own allocations: kernels take the same path."""
+
+kind_of = attrgetter("shape", "dtype", "device")
 
 
 class Slot(NamedTuple):

@@ -20,6 +20,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
+from itertools import repeat
 from operator import attrgetter
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
@@ -72,6 +73,7 @@ __all__ = [
     "is_in_transform",
     "is_saving_collectively",
     "local_tensor",
+    "local_tensors",
     "main_frame",
     "make_subclass",
     "mark_as_constant",
@@ -178,6 +180,11 @@ def tensor_hooks(tensor: Tensor) -> list[Callable[..., Any]]:
 def local_tensor(sharded: Any) -> Tensor:
     """Return this rank's part of a `DTensor`. Unlike `to_local`, this records nothing for autograd."""
     return sharded._local_tensor
+
+
+def local_tensors(values: Collection[Any]) -> Iterator[Any]:
+    """Yield `local_tensor` of each `DTensor`, and other values as they are."""
+    return map(getattr, values, repeat("_local_tensor"), values)
 
 
 def is_fsdp1_parameter(tensor: Tensor) -> bool:

@@ -148,6 +148,8 @@ def test_local_tensor(mesh):
     sharded = nn.Parameter(distribute_tensor(torch.arange(3.0), mesh, [Shard(0)]))
     local = internals.local_tensor(sharded)
     assert (type(local), local.tolist(), local.grad_fn) == (torch.Tensor, [0, 1, 2], None)
+    first, second = internals.local_tensors([sharded, 3])
+    assert first is local and second == 3
 
 
 def test_is_fsdp1_parameter(mesh):

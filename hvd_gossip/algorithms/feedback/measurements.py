@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +23,9 @@ from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Measurement", "Measurements", "Momenta"]
+__all__ = ["Measurement", "Measurements", "Momenta", "Take"]
+
+Take = Callable[[TensorList], Tensor]
 
 
 class Measurement(NamedTuple):
@@ -71,7 +74,7 @@ class Sampling(NamedTuple):
     """
 
     measurement: Measurement
-    take: Callable[[TensorList], Tensor]
+    take: Take
     parameters: TensorList
     gradients: Tensor
     before: Tensor
@@ -104,25 +107,18 @@ class Measurements:
         self.pending.clear()
         self._started = 0
 
-    def _choose_sample(self, trained: Trained, lengths: tuple[int, ...], step: int) -> Callable[[TensorList], Tensor]:
+    def _choose_sample(self, trained: Trained, lengths: tuple[int, ...], step: int) -> Take:
         # Asynchronous replicas agree on the number of the measurement, but not on that of the step.
         seed = self._started if self.is_asynchronous else step
         coordinates = statistics.sampler(lengths).coordinates(seed)
         parameters = trained.parameters.tensors
         is_double = parameters[0].dtype.to_real() == torch.float64
         like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
-        return lambda tensors: self._take(tensors, parameters, coordinates, trained.rows, like)
+        return self._plan_sample(trained, coordinates, like)
 
-    def _take(
-        self,
-        tensors: TensorList,
-        parameters: Sequence[Tensor],
-        coordinates: Sequence[slice],
-        rows: int,
-        like: Tensor,
-    ) -> Tensor:
-        """Return samples of the parameters, or of their gradients, as `statistics.take` does."""
-        return statistics.take(tensors, coordinates, rows, like)
+    def _plan_sample(self, trained: Trained, coordinates: Sequence[slice], like: Tensor) -> Take:
+        """Return a function that samples the parameters, or tensors of their shapes, as `statistics.take` does."""
+        return partial(statistics.take, coordinates=coordinates, rows=trained.rows, like=like)
 
     def _complete_samples(self, samples: Tensor) -> Tensor:
         """Return the samples of whole replicas; a rank that holds a shard has taken only a part of them."""
@@ -224,10 +220,10 @@ class Measurements:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken, and start its sums again."""
-        if partial := state["partial"]:
-            self._started = partial["number"]
-            self._measurement = partial["measurement"] and Measurement(**partial["measurement"])
-            self._samples = dict(partial.get("samples", {}))
+        if begun := state["partial"]:
+            self._started = begun["number"]
+            self._measurement = begun["measurement"] and Measurement(**begun["measurement"])
+            self._samples = dict(begun.get("samples", {}))
         if self.is_asynchronous:
             return
         self.pending.clear()

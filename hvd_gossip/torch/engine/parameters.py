@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from operator import attrgetter, is_
+from operator import is_
 from typing import Any
 
 import torch
@@ -14,12 +14,10 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.mixing.layout import check_tensors
+from hvd_gossip.mixing.layout import check_tensors, kind_of
 from hvd_gossip.torch.engine.trained_parameters import TrainedParameters, parameters_of
 
 __all__ = ["OptimizerParameters"]
-
-kind_of = attrgetter("shape", "dtype", "device")
 
 
 class OptimizerParameters:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms.feedback.trained import whole_of
 from hvd_gossip.torch.sharded.mesh import is_sharded, local
-from hvd_gossip.utils.torch_internals import local_tensor, make_subclass
+from hvd_gossip.utils.torch_internals import local_tensor, local_tensors, make_subclass
 
 __all__ = ["Shard", "local_view"]
 
@@ -89,7 +89,7 @@ class LocalState(Mapping[Tensor, dict[str, Any]]):
         state = self._view.optimizer.state.get(whole_of(parameter))
         if state is None:
             raise KeyError(parameter)
-        return {name: local(value) for name, value in state.items()}
+        return dict(zip(state, local_tensors(state.values()), strict=True))
 
     def __iter__(self) -> Iterator[Tensor]:
         return map(self._view.shard_of, self._view.optimizer.state)

@@ -14,7 +14,8 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
-from hvd_gossip.algorithms.feedback.measurements import Measurements
+from hvd_gossip.algorithms.feedback.measurements import Measurements, Take
+from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -51,37 +52,39 @@ class ShardedMeasurements(Measurements):
     def __init__(self, sharding: Sharding, means: BackgroundMeans, is_asynchronous: bool) -> None:
         super().__init__(means, is_asynchronous)
         self._mesh = sharding.mesh
+        self._rank = sharding.mesh.get_local_rank()
+        self._ranks = sharding.mesh.size()
 
-    def _take(
-        self,
-        tensors: TensorList,
-        parameters: Sequence[Tensor],
-        coordinates: Sequence[slice],
-        rows: int,
-        like: Tensor,
-    ) -> Tensor:
-        parts = []
-        for tensor, parameter, where in zip(tensors.tensors, parameters, coordinates, strict=True):
-            if isinstance(parameter, Shard) and tensor is not None:
-                parts.append(self._take_from_shard(tensor, parameter.whole, where, like))
-            else:
-                # The first rank of a replica contributes the plain parameters.
-                own = TensorList([None if self._mesh.get_local_rank() else tensor])
-                parts.append(statistics.take(own, [where], 1, like))
-        return torch.cat(parts, dim=1)
+    def _plan_sample(self, trained: Trained, coordinates: Sequence[slice], like: Tensor) -> Take:
+        indices = [np.arange(where.start, where.stop, where.step) for where in coordinates]
+        owners = np.arange(len(indices)).repeat(list(map(len, indices)))
+        inner, size, first, own_size = np.array(list(map(self._find_part, trained.parameters.tensors)))[owners].T
+        slices, within = np.divmod(np.concatenate(indices), inner)
+        outer, position = np.divmod(slices, size)
+        is_own = (first <= position) & (position < first + own_size)
+        local = (outer * own_size + position - first) * inner + within
+        plan = np.stack([np.flatnonzero(is_own), local[is_own]])
+        places, joined = accelerator.to_device(torch.from_numpy(plan), like.device)
+        local_indices = joined.split(np.bincount(owners[is_own], minlength=len(indices)).tolist())
 
-    def _take_from_shard(self, shard: Tensor, whole: Any, where: slice, like: Tensor) -> Tensor:
-        shape = (*whole.shape, 2) if shard.is_complex() else tuple(whole.shape)
-        indices = np.array(np.unravel_index(np.arange(where.start, where.stop, where.step), shape))
-        dimension = whole.placements[0].dim
+        def take(tensors: TensorList) -> Tensor:
+            pairs = zip(tensors.as_matrices(1).tensors, local_indices, strict=True)
+            parts = [like.new_zeros(len(at)) if t is None else t.take(at.to(t.device)).to(like) for t, at in pairs]
+            return like.new_zeros(1, len(owners)).index_copy_(1, places, torch.cat(parts)[None])
+
+        return take
+
+    def _find_part(self, parameter: Tensor) -> tuple[int, int, int, int]:
+        """Return the real values per slice of the sharded dimension, its size, and this rank's start and size in it."""
+        if not isinstance(parameter, Shard):
+            # The first rank of a replica contributes the plain parameters.
+            return statistics.real_length(parameter), 1, self._rank, 1
+        shape = parameter.whole.shape
+        dimension = parameter.whole.placements[0].dim
+        inner = math.prod(shape[dimension + 1 :]) * (2 if parameter.dtype.is_complex else 1)
         # This is how `torch.chunk` divides a dimension.
-        indices[dimension] -= self._mesh.get_local_rank() * math.ceil(shape[dimension] / self._mesh.size())
-        own = np.flatnonzero((indices[dimension] >= 0) & (indices[dimension] < shard.shape[dimension]))
-        places = accelerator.to_device(torch.from_numpy(np.vstack([own, indices[:, own]])), shard.device)
-        values = torch.view_as_real(shard) if shard.is_complex() else shard
-        samples = like.new_zeros(1, indices.shape[1])
-        samples[0, places[0]] = values[tuple(places[1:])].to(like)
-        return samples
+        first = self._rank * math.ceil(shape[dimension] / self._ranks)
+        return inner, shape[dimension], first, parameter.shape[dimension]
 
     def _complete_samples(self, samples: Tensor) -> Tensor:
         dist.all_reduce(samples, group=self._mesh.get_group())

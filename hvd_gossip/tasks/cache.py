@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from platformdirs import user_cache_path
+
 from hvd_gossip.tasks.mapped_arrays import ArrayFile, ArrayStore
 from hvd_gossip.utils.files import digest, write
 
@@ -41,9 +43,8 @@ class Entry(NamedTuple):
 
 
 def cache_folder() -> Path:
-    """Return the folder of the cache, as the XDG Base Directory Specification places it."""
-    base = Path(os.environ.get("XDG_CACHE_HOME", ""))
-    return (base if base.is_absolute() else Path.home() / ".cache") / "hvd_gossip" / "features"
+    """Return the folder of the cache."""
+    return user_cache_path("hvd_gossip") / "features"
 
 
 def file_stamps(folder: Path, paths: Iterable[Path]) -> str:

@@ -36,7 +36,7 @@ def characters(folder: str | None = None, *, test: Sequence[str] = (), verbatim:
     Args:
         folder: with text or JSON files, also in folders inside of it; None for the topics of Python's `help()`.
         test: the files, folders or patterns that form the test set (default: chosen by their names).
-        verbatim: whether to read the folder as earlier releases did, so that their runs can be resumed.
+        verbatim: whether to join all files without formats or splits, for a stored run that began with such a text.
 
     Raises:
         ValueError: the folder is missing, a file cannot be read, or there is too little text.

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hvd_gossip.tasks.folder import is_litter, is_run_folder, warn_of, without_results
-from hvd_gossip.tasks.json_text import is_json, read_documents
-from hvd_gossip.tasks.splits import COPIES, TRAIN, SplitContents, assign_splits, is_named, outermost, warn_of_test_names
-from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, NoTextError, TextFile, examine
-from hvd_gossip.utils.text_files import is_compressed
+from hvd_gossip.tasks.folder import MAX_SKIPPED, is_litter, is_run_folder, warn_of, without_results
+from hvd_gossip.tasks.json_text import is_json, is_metadata, read_documents
+from hvd_gossip.tasks.splits import TEST, TRAIN, SplitContents, assign_splits, outermost
+from hvd_gossip.utils.text_files import marked_encoding, read_pieces
 
 __all__ = ["Corpus", "read_corpus", "read_verbatim"]
 
-JOB_OUTPUT = re.compile(r"nohup\.out|slurm-[\d_]+\.out")
-"""These grow in the current folder while a job runs."""
+NO_TEXT = re.compile(
+    r"nohup\.out|slurm-[\d_]+\.out"
+    r"|.*\.(png|jpe?g|gif|bmp|tiff?|webp|ico|wav|flac|mp3|ogg|mp4|pth?|ckpt|safetensors|h5|np[yz]|pyc|so|o)",
+    re.IGNORECASE,
+)
+"""Job logs, media, models and compiled code. Any other file may be training data, so it has to be readable."""
 
 
 class Corpus(NamedTuple):
@@ -41,84 +43,57 @@ def read_corpus(folder: Path, test: Sequence[str] = ()) -> Corpus:
         test: the files, folders or patterns that the user chose as the test set.
 
     Raises:
-        ValueError: a file cannot be read, no file holds text, or `test` does not fit the folder.
-
-    Warns:
-        UserWarning: files are left out, are read as Windows-1252, or are or look like test data but are trained on.
+        ValueError: a file is not Unicode text, the splits are unclear, or test data would be trained on.
     """
-    files, reasons = find_text_files(folder)
-    check_test_files(folder, test, files, reasons)
-    refused = list(reasons.values())
-    # A single split, such as a folder with test.txt alone, is an ordinary text.
-    splits = assign_splits(folder, list(files), test) or dict.fromkeys(files, TRAIN)
+    found = [path.relative_to(folder) for path in data_files(folder)]
+    readable = [path for path in found if not NO_TEXT.fullmatch(path.name)]
+    metadata = {path: (folder / path).stat().st_size for path in readable if is_metadata(folder / path)}
+    paths = [path for path in readable if path not in metadata]
+    splits = assign_splits(folder, paths, test) or dict.fromkeys(paths, TRAIN)
     texts = {split: bytearray() for split in (TRAIN, *splits.values())}
     contents = SplitContents()
+    repeats = {}
     for path, split in splits.items():
-        start = len(texts[split])
-        try:
-            append_file(texts[split], files[path])
-        except NoTextError as error:
-            refused.append(str(error))
-        if len(texts) > 1 and len(texts[split]) > start:
-            contents.add(split, path, memoryview(texts[split])[start:])
-    warn_of(folder, COPIES, contents.copies())
-    if refused:
-        reason = refused[0] + f" (other files without text: {len(refused) - 1:,})" * (len(refused) > 1)
-        if not all(texts.values()):
-            raise ValueError(reason)
-        warnings.warn(f"skipping a file: {reason}", stacklevel=2)
-    warn_of(folder, WINDOWS_NOTE, [path for path in splits if files[path].has_windows_bytes])
-    places = {split: outermost((path for path in splits if splits[path] == split), files) for split in texts}
+        text = texts[split]
+        start = len(text)
+        append_file(text, folder / path)
+        if len(text) > start and (first := contents.add(split, path, memoryview(text)[start:])) != path:
+            repeats[f"{path} is a copy of {first}"] = len(text) - start
+    contents.check(folder)
+    limit = MAX_SKIPPED * sum(map(len, texts.values()))
+    if sum(metadata.values()) > limit:
+        largest = folder / max(metadata, key=metadata.__getitem__)
+        raise ValueError(f"{largest} has no string field 'text'. Put the text in that field, or move the file away.")
+    if TEST not in texts and sum(repeats.values()) > limit:
+        raise ValueError(
+            f"{folder}: {max(repeats, key=repeats.__getitem__)}, so test passages would also be trained on. Remove "
+            "the copies, or choose the test set with --data.test."
+        )
+    warn_of(folder, "skipping files without text", sorted(set(found).difference(paths)))
+    places = {split: outermost((path for path in splits if splits[path] == split), paths) for split in texts}
     return Corpus(texts, places)
 
 
-def check_test_files(folder: Path, test: Sequence[str], files: dict[Path, TextFile], reasons: dict[Path, str]) -> None:
-    """Check that no part of --data.test names only files that are empty or were refused for one of the reasons."""
-    for pattern in test:
-        named = [path for path in (*reasons, *files) if is_named(folder, path, pattern)]
-        if named and not any(path in files and any(files[path].pieces(1)) for path in named):
-            reason = reasons.get(named[0], f"{folder / named[0]} is empty.")
-            raise ValueError(f"--data.test {pattern} has no text to test on: {reason}")
-
-
-def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], dict[Path, str]]:
-    """Return the text files of a folder by their relative paths, and why each other file holds no text."""
-    files = {}
-    refused = {}
-    logs = []
-    for path in data_files(folder):
-        if JOB_OUTPUT.fullmatch(path.name):
-            logs.append(path.relative_to(folder))
-            continue
-        try:
-            files[path.relative_to(folder)] = examine(path)
-        except NoTextError as error:
-            refused[path.relative_to(folder)] = str(error)
-    warn_of(folder, "skipping job output files", logs)
-    return files, refused
-
-
 def read_verbatim(folder: Path) -> Corpus:
-    """Return all uncompressed Unicode files as one training text, JSON included, as earlier releases read a folder."""
+    """Return all uncompressed Unicode files as one training text, JSON included, for a run that began with it."""
     text = bytearray()
     paths = []
     for path in data_files(folder):
-        with suppress(NoTextError):
-            if path.is_file() and not is_compressed(path):
-                file = examine(path)
-                if not file.has_windows_bytes and file.encoding not in ("utf-16-le", "utf-16-be"):
-                    append_document(text, file.pieces())
-                    paths.append(path.relative_to(folder))
-    warn_of_test_names(folder, paths)
+        with suppress(UnicodeError, FileNotFoundError):
+            content = path.read_bytes()
+            document = content.decode(marked_encoding(content))
+            if "\0" not in document:
+                append_document(text, [document.replace("\r\n", "\n").replace("\r", "\n")])
+                paths.append(path.relative_to(folder))
     return Corpus({TRAIN: text}, {TRAIN: outermost(paths, paths)})
 
 
-def append_file(text: bytearray, file: TextFile) -> None:
+def append_file(text: bytearray, path: Path) -> None:
     """Append the documents of a file to a text."""
-    if not is_json(file.path):
-        append_document(text, file.pieces())
+    if not is_json(path):
+        append_document(text, read_pieces(path))
         return
-    for document in read_documents(file):
+    for document in read_documents(path):
         append_document(text, [document])
 
 
@@ -146,7 +121,8 @@ def files_in(folder: Path, visited: set[Path]) -> Iterator[Path]:
     except OSError as error:
         raise ValueError(f"{folder} cannot be read: {error.strerror}") from error
     for path in paths:
-        if not path.is_dir():
+        # Pipes and sockets hold no data, but a broken link stands for data that is missing.
+        if path.is_file() or not path.exists():
             yield path
-        elif path.resolve() not in visited:
+        elif path.is_dir() and path.resolve() not in visited:
             yield from files_in(path, visited)

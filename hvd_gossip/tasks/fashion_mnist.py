@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gzip
 import math
-import zlib
 from io import BufferedIOBase
 from pathlib import Path
 
@@ -14,6 +12,7 @@ from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes
 from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import image_task, labels_are_valid, normalize_pair
+from hvd_gossip.utils.text_files import open_bytes
 
 __all__ = ["FILES", "fashion_mnist", "read_idx"]
 
@@ -94,12 +93,8 @@ def read_idx(path: Path) -> np.ndarray:
         ValueError: the file is missing, is not an IDX file of unsigned bytes, is truncated, or is too large.
     """
     path = find_file(path)
-    try:
-        with path.open("rb") as file:
-            # Browsers unpack files and keep their names, or the other way around.
-            return parse_idx(gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file, path)
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise ValueError(f"{path} is damaged: {error}") from error
+    with open_bytes(path) as file:
+        return parse_idx(file, path)
 
 
 def find_file(path: Path) -> Path:

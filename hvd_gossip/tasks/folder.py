@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 __all__ = [
+    "MAX_SKIPPED",
     "PathList",
+    "check_few",
     "check_unused",
     "entries",
     "files_below",
@@ -20,6 +22,7 @@ __all__ = [
     "is_litter",
     "is_run_folder",
     "names_below",
+    "refuse",
     "warn_of",
     "without_results",
 ]
@@ -30,6 +33,8 @@ LITTER = frozenset((
 ))  # fmt: skip
 MAX_DEPTH = 16
 """Levels of folders that are searched for files."""
+MAX_SKIPPED = 0.05
+"""The part of a folder that may be unusable, such as metadata, or recordings on which an aligner has failed."""
 ARCHIVES = (".zip", ".tar", ".tar.gz", ".tgz")
 RUN_FILES = (".lock", "about.json", "metrics.jsonl")
 """A run folder has config.yaml and at least one of these from its first moment on."""
@@ -118,11 +123,29 @@ def without_results(folder: Path, paths: list[Path]) -> list[Path]:
     return kept
 
 
+def listed(names: Sequence[object]) -> str:
+    """Return the number of some names, and the first ones."""
+    first = ", ".join(repr(str(name)) for name in names[:3]) + ", …" * (len(names) > 3)
+    return f"{len(names):,} ({first})"
+
+
 def warn_of(folder: Path, what: str, names: Sequence[object]) -> None:
-    """Warn in one line of things in a folder, if there are any, with their number and the first ones."""
+    """Warn in one line of things in a folder, if there are any."""
     if names:
-        first = ", ".join(repr(str(name)) for name in names[:3]) + ", …" * (len(names) > 3)
-        warnings.warn(f"{folder}: {what}: {len(names):,} ({first})", stacklevel=2)
+        warnings.warn(f"{folder}: {what}: {listed(names)}", stacklevel=2)
+
+
+def refuse(folder: Path, what: str, names: Sequence[object], advice: str) -> None:
+    """Raise a ValueError about things in a folder, if there are any."""
+    if names:
+        raise ValueError(f"{folder} has {what}: {listed(names)}. {advice}")
+
+
+def check_few(folder: Path, what: str, names: Sequence[object], total: int) -> None:
+    """Warn of utterances that cannot be trained on, or refuse them if they exceed `MAX_SKIPPED` of the total."""
+    if len(names) > MAX_SKIPPED * total:
+        refuse(folder, what, names, f"At most {MAX_SKIPPED:.0%} of the {total:,} may be skipped. Label or remove them.")
+    warn_of(folder, f"skipping {what}", names)
 
 
 def check_unused(task: str, folder: str | None) -> None:

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from hvd_gossip.tasks.base import DataSummary, Task, large_recipe, take_rows
 from hvd_gossip.tasks.datasets import Augment
-from hvd_gossip.tasks.folder import PathList, entries, find_folder, names_below, warn_of
+from hvd_gossip.tasks.folder import PathList, entries, find_folder, names_below, refuse, warn_of
 from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
 from hvd_gossip.tasks.imagenet_archives import ARCHIVES, check_unpacked, is_unpacked_archive
 from hvd_gossip.tasks.imagenet_labels import DEVKIT_ARCHIVE, KAGGLE_TABLE, find_labels, read_labels
@@ -41,6 +41,8 @@ MAX_SCALED_SIDE = 2**16
 MIN_AREA = 0.08
 MAX_ASPECT = 4 / 3
 CROP_ATTEMPTS = 10
+NO_IMAGES = (".txt", ".md", ".xml", ".json", ".csv", ".mat", ".py", ".sh")
+"""Annotations and scripts. Any other file may be an image, so it must not be skipped."""
 KAGGLE_FOLDERS = ("ILSVRC", "Data", "CLS-LOC")
 """The path from the top of Kaggle's download, which has the labels, to the folder with `train` and `val`."""
 RECIPE = large_recipe(
@@ -183,7 +185,7 @@ def list_flat_folder(folder: Path) -> dict[str, ClassFiles]:
 
 
 def photographs_of(folder: Path, files: dict[str, ClassFiles], classes: list[str], side: int) -> Photographs:
-    """Label the images of a folder, and warn of what is left out.
+    """Label the images of a folder.
 
     Args:
         folder: the folder with one folder for each class.
@@ -192,7 +194,7 @@ def photographs_of(folder: Path, files: dict[str, ClassFiles], classes: list[str
         side: as in `Photographs`.
 
     Raises:
-        ValueError: there are no images, or the folders are not those of the classes.
+        ValueError: there are no images, some would be left out, or the folders are not those of the classes.
     """
     empty = [name for name in sorted(files.keys() - classes) if not files[name].images]
     found = files.keys() - empty
@@ -206,11 +208,13 @@ def photographs_of(folder: Path, files: dict[str, ClassFiles], classes: list[str
         raise ValueError(f"{folder} contains no images. Expected files such as CLASS/1.jpg or CLASS/2.png.")
     for path in paths[:CHECKED_FILES]:
         check_header(path)
-    others = [file for name in classes for file in files[name].others]
-    warn_of(folder, "skipping files with an unsupported extension", others)
+    others = [file for class_files in files.values() for file in class_files.others]
     loose = {entry.name for entry in entries(folder) if entry.is_file()}.difference(images)
-    skipped = sorted(name for name in loose if not is_unpacked_archive(folder / name))
-    warn_of(folder, "skipping files outside the class folders", skipped)
+    skipped = others + sorted(name for name in loose if not is_unpacked_archive(folder / name))
+    what = "files that are outside the class folders or have an unsupported extension"
+    unused = [name for name in skipped if not name.lower().endswith(NO_IMAGES)]
+    refuse(folder, what, unused, "Convert them to JPEG or PNG in the folder of their class, or move them away.")
+    warn_of(folder, "skipping files that are not images", skipped)
     warn_of(folder, "skipping folders without images", empty)
     warn_of(folder, "classes without images", [name for name in classes if not files[name].images])
     counts = torch.tensor([len(files[name].images) for name in classes])

@@ -24,14 +24,14 @@ def check_unpacked(folder: Path) -> None:
     """
     train = find_archive(folder, "train")
     val = find_archive(folder, "val")
-    sorted_classes = {path.name for path in (folder / "val").glob(CLASS_FOLDERS) if path.is_dir()}
-    needs_train = has_packed_classes(folder / "train", sorted_classes) or (train and not contents(folder / "train"))
+    is_sorted = any(path.is_dir() for path in (folder / "val").glob(CLASS_FOLDERS))
+    needs_train = has_packed_classes(folder / "train") or (train and not contents(folder / "train"))
     needs_val = val and not contents(folder / "val")
     if not (needs_train or needs_val):
         return
     steps = [f"cd {shlex.quote(str(folder.absolute()))}", "mkdir -p train val"]
     # An earlier attempt may have stopped anywhere, so each archive is unpacked from its beginning.
-    if val and not sorted_classes:
+    if val and not is_sorted:
         steps.append(f"tar -xf {val} -C val")
     if needs_train and train:
         steps.append(f"tar -xf {train} -C train")
@@ -59,9 +59,9 @@ def contents(folder: Path) -> list[Path]:
     return [Path(entry) for entry in entries(folder) if entry.name not in ARCHIVES.values()] if folder.is_dir() else []
 
 
-def has_packed_classes(train: Path, classes: set[str]) -> bool:
-    """Return whether the archive of a class is not completely unpacked. If classes are given, only these count."""
-    archives = [path for path in sorted(train.glob(CLASS_ARCHIVES)) if not classes or path.stem in classes]
+def has_packed_classes(train: Path) -> bool:
+    """Return whether the archive of a class is not completely unpacked."""
+    archives = sorted(train.glob(CLASS_ARCHIVES))
     if not all(any(path.with_suffix("").glob("*")) for path in archives):
         return True
     # Listing all archives would take minutes. A loop that was interrupted before the last one has left it packed.

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-import warnings
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
+from typing import Any
 
-from hvd_gossip.tasks.text_encodings import NoTextError, TextFile
-from hvd_gossip.utils.text_files import COMPRESSED_SUFFIXES
+from hvd_gossip.utils.text_files import COMPRESSED_SUFFIXES, open_text
 
-__all__ = ["is_json", "read_documents"]
+__all__ = ["is_json", "is_metadata", "read_documents"]
 
 FIELD = "text"
-LINES_SUFFIXES = (".jsonl", ".ndjson", ".jsonlines")
-MAX_FIELDS = 10
-"""The number of fields that a message lists."""
 DECODER = json.JSONDecoder(strict=False)
 CONTENT = re.compile(r"[^\s\ufeff\x1a]")
 """Files that were concatenated have byte order marks between their records."""
@@ -31,81 +26,66 @@ def format_suffix(path: Path) -> str:
 
 def is_json(path: Path) -> bool:
     """Return whether a file is named as JSON or JSON Lines."""
-    return format_suffix(path) in (".json", *LINES_SUFFIXES)
+    return format_suffix(path) in (".json", ".jsonl", ".ndjson", ".jsonlines")
 
 
-def read_documents(file: TextFile) -> Iterator[str]:
-    """Yield the text of each record.
+def is_metadata(path: Path) -> bool:
+    """Return whether a file is a .json file without text, such as the dataset_info.json of a download."""
+    return format_suffix(path) == ".json" and not any(isinstance(text_of(record), str) for record in read_records(path))
+
+
+def read_documents(path: Path) -> Iterator[str]:
+    """Yield the text of each record. A text that is null is empty.
 
     Raises:
-        NoTextError: no record of a .json file has text. Data sets often keep their metadata in such files.
-        ValueError: the file is not valid JSON, or no record of a JSON Lines file has text.
-
-    Warns:
-        UserWarning: some records have no text.
+        ValueError: the file is not valid JSON, or a record has no text.
     """
-    fields: dict[str, None] = {}
-    found = missing = 0
-    for value in read_values(file):
-        for record in records_in(value):
-            text = record.get(FIELD) if isinstance(record, dict) else record
-            if isinstance(text, str):
-                found += 1
-                yield text.replace("\r\n", "\n").replace("\r", "\n")
-                continue
-            missing += 1
-            if isinstance(record, dict) and len(fields) < MAX_FIELDS:
-                fields.update(dict.fromkeys(record))
-    if not missing:
-        return
-    names = ", ".join(repr(name[:40]) for name in islice(fields, MAX_FIELDS)) or "none"
-    if not found:
-        error = ValueError if format_suffix(file.path) in LINES_SUFFIXES else NoTextError
-        raise error(f"{file.path} has no string field {FIELD!r} (fields found: {names}). Put the text in that field.")
-    message = f"skipping {missing:,} of {found + missing:,} records that have no string field {FIELD!r}"
-    warnings.warn(f"{file.path}: {message} (their fields: {names})", stacklevel=2)
+    for number, record in enumerate(read_records(path), start=1):
+        text = text_of(record)
+        if isinstance(text, str):
+            yield text.replace("\r\n", "\n").replace("\r", "\n")
+        elif text is not None:
+            raise ValueError(
+                f"{path}, record {number} has no string field {FIELD!r}: {record!r:.100}. Put the text in that field, "
+                "or remove the record."
+            )
 
 
-def records_in(value: object) -> list[object]:
+def text_of(record: Any) -> object:
+    """Return the field `text` of a record, or the record itself if it has none."""
+    return record.get(FIELD, record) if isinstance(record, dict) else record
+
+
+def records_in(value: Any) -> list[Any]:
     """Return the records of a JSON value: a list, a table as pandas writes it, or a single record."""
-    if isinstance(value, list):
-        return value
-    if not isinstance(value, dict):
-        return [value]
-    column = value.get(FIELD)
-    if isinstance(column, list):
-        return column
+    if isinstance(value, dict) and FIELD not in value:
+        # An export may wrap its records, as in {"version": 1, "data": [...]}.
+        lists = (part for part in value.values() if isinstance(part, list))
+        wrapped = [part for part in lists if any(isinstance(record, dict) and FIELD in record for record in part)]
+        return wrapped[0] if len(wrapped) == 1 else [value]
+    column = text_of(value)
     if isinstance(column, dict):
         return list(column.values())
-    if FIELD in value:
-        return [value]
-    # An export may wrap its records, as in {"version": 1, "data": [...]}.
-    wrapped = [part for part in value.values() if holds_records(part)]
-    return wrapped[0] if len(wrapped) == 1 else [value]
+    return column if isinstance(column, list) else [value]
 
 
-def holds_records(value: object) -> bool:
-    """Return whether a value is a list of records with text."""
-    return isinstance(value, list) and any(isinstance(record, dict) and FIELD in record for record in value)
-
-
-def read_values(file: TextFile) -> Iterator[object]:
-    """Yield the JSON values of a file. If the first line is a complete value, only one line is held at a time."""
+def read_records(path: Path) -> Iterator[Any]:
+    """Yield the records of a file. If the first line is a complete value, only one line is held at a time."""
     is_first = True
-    for number, line in enumerate(file.lines(), start=1):
-        try:
-            values = list(decode(file.path, line.removesuffix("\n"), number))
-        except ValueError:
-            if not is_first:
-                raise
-            yield from decode(file.path, "".join(file.pieces()), 1)
-            return
-        is_first = is_first and not values
-        yield from values
+    with open_text(path) as file:
+        for number, line in enumerate(file, start=1):
+            try:
+                records = list(decode(path, line.removesuffix("\n"), number))
+            except ValueError:
+                if not is_first:
+                    raise
+                records = list(decode(path, line + file.read(), number))
+            is_first = is_first and not records
+            yield from records
 
 
 def decode(path: Path, text: str, line: int) -> Iterator[object]:
-    """Yield the JSON values that follow each other in a text, which begins at the given line of a file."""
+    """Yield the records of the JSON values in a text, which begins at the given line of a file."""
     end = 0
     while start := CONTENT.search(text, end):
         try:
@@ -115,4 +95,4 @@ def decode(path: Path, text: str, line: int) -> Iterator[object]:
             raise ValueError(f"{path}, {place} is not valid JSON: {error.msg.removesuffix(' at')}") from error
         except (ValueError, RecursionError) as error:
             raise ValueError(f"{path}, line {line} cannot be read as JSON: {error}") from error
-        yield value
+        yield from records_in(value)

@@ -14,11 +14,11 @@ import numpy as np
 
 from hvd_gossip.tasks.base import DataSummary, Task, large_recipe, numbered_classes
 from hvd_gossip.tasks.cache import cached, file_stamps
-from hvd_gossip.tasks.folder import warn_of
+from hvd_gossip.tasks.folder import check_few, warn_of
 from hvd_gossip.tasks.kaldi_tables import read_archive, read_rows, table_files
 from hvd_gossip.tasks.mapped_arrays import ArrayStore
 from hvd_gossip.tasks.speech import speech_task
-from hvd_gossip.tasks.splits import COPIES, TEST, TRAIN, SplitContents, relative_parts
+from hvd_gossip.tasks.splits import TEST, TRAIN, SplitContents, relative_parts
 from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Utterance, WindowWriter, stored_windows
 
 __all__ = ["has_kaldi_files", "kaldi_speech", "read_utterances"]
@@ -119,7 +119,7 @@ def store_splits(places: dict[str, Path], store: ArrayStore) -> dict[str, Any]:
                 checksum.update(utterance.labels.astype("<i8").tobytes())
             if (place / SPEAKERS).exists():
                 writers[split].normalize_speakers()
-        warn_of(places[TEST], COPIES, contents.copies())
+    contents.check(places[TRAIN].parent)
     train = writers[TRAIN]
     if writers[TEST].features != train.features:
         raise ValueError(
@@ -139,7 +139,7 @@ def read_utterances(folder: Path, store: ArrayStore) -> Iterator[Utterance]:
 
     Raises:
         ValueError: a file is missing or damaged, an utterance has more or fewer labels than frames, has another number
-            of features than others or no speaker, or no utterance is left.
+            of features than others or no speaker, or more than a few have no alignment.
 
     Warns:
         UserWarning: utterances are left out, or are there twice.
@@ -159,7 +159,7 @@ def read_utterances(folder: Path, store: ArrayStore) -> Iterator[Utterance]:
             yield Utterance(features, labels, speakers.get(name, name), name)
     if width is None:
         raise ValueError(f"{folder}: no utterance of {FEATURES} has an alignment in {ALIGNMENTS}")
-    warn_of(folder, "skipping utterances without an alignment", [n for n in names if n not in alignments.spans])
+    check_few(folder, "utterances without an alignment", [n for n in names if n not in alignments.spans], len(names))
     warn_of(folder, "skipping alignments without features", [n for n in alignments.spans if n not in names])
     warn_of(folder, f"utterances listed in {FEATURES} more than once", [n for n in names if names[n] > 1])
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hvd_gossip.tasks.filterbank import AudioHeader
-from hvd_gossip.tasks.text_encodings import examine
 from hvd_gossip.tasks.textgrid import PAUSES, Interval, find_phone_tier, read_tiers, speech_of_others
 from hvd_gossip.utils.text_files import read_lines
 
@@ -39,8 +38,6 @@ STATE = re.compile(r"(?P<phone>.*?)(?:(?:^|_)s(?:tate)?_?\d{1,2}|\[\d{1,2}\])")
 """A state of a hidden Markov model, as in `s2`, `a_s2` or `a[2]`."""
 IN_CONTEXT = re.compile(r"[^-+]+-([^-+]+)\+.+")
 """A phone with its neighbors, as in the triphones of HTK and the full-context labels of HTS."""
-SPLIT_CHARACTER = re.compile(r"[^\0-\x7f]\xa0")
-"""A character of two bytes whose second one Windows-1252 takes for a no-break space."""
 
 
 class Segment(NamedTuple):
@@ -110,16 +107,8 @@ def begins_with_times(line: str) -> bool:
 
 
 def numbered_lines(path: Path) -> dict[int, str]:
-    """Return the lines that are not blank, by their numbers.
-
-    Raises:
-        ValueError: a wrong guess of the encoding would cut a label short, and so merge different classes.
-    """
-    file = examine(path)
-    text = unicodedata.normalize("NFC", "".join(file.pieces()))
-    if file.has_windows_bytes and SPLIT_CHARACTER.search(text):
-        raise ValueError(f"{path} seems to be in an encoding such as Shift-JIS or GBK. Save it as UTF-8.")
-    return {number: line.strip() for number, line in enumerate(text.split("\n"), start=1) if line.strip()}
+    """Return the lines that are not blank, by their numbers."""
+    return {number: unicodedata.normalize("NFC", line.strip()) for number, line in read_lines(path) if line.strip()}
 
 
 def parse_lab(path: Path, lines: dict[int, str], duration: float) -> tuple[list[Segment], int]:

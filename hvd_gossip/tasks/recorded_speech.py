@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -22,11 +22,10 @@ from hvd_gossip.tasks.folder import warn_of
 from hvd_gossip.tasks.mapped_arrays import ArrayStore
 from hvd_gossip.tasks.phone_labels import TOLERANCE, Segment, check_sample_rates, read_segments
 from hvd_gossip.tasks.recordings import Recording
-from hvd_gossip.tasks.speakers import find_speakers, split_recordings
+from hvd_gossip.tasks.speakers import Splits, find_speakers, split_recordings
 from hvd_gossip.tasks.speech import PADDING, speech_task
-from hvd_gossip.tasks.splits import COPIES, TEST, TRAIN, VALIDATION, SplitContents, outermost
+from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION, SplitContents, outermost
 from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Moments, Utterance, WindowWriter, stored_windows
-from hvd_gossip.tasks.text_encodings import examine
 from hvd_gossip.utils.terminal import is_terminal
 
 __all__ = ["recorded_speech"]
@@ -35,9 +34,6 @@ RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1, by_model={name: {"max_lr": 0.8
 FRAME_BYTES = 4 * MEL_BINS + 8
 """The size of a frame's features and label on disk."""
 UNLABELED = "recordings in which unlabeled frames, or those of another tier's speaker, are skipped"
-OTHER_ENCODING = "label files that are not UTF-8 are read as Windows-1252, which garbles any other encoding"
-
-Splits = dict[str, list[Recording]]
 
 
 def recorded_speech(
@@ -53,10 +49,11 @@ def recorded_speech(
         test: the test set that the user chose, if any.
 
     Raises:
-        ValueError: a file is damaged, labels do not fit their recording, or a library is not installed.
+        ValueError: a file is damaged, labels do not fit their recording, test data would be trained on, or a library
+            is not installed.
 
     Warns:
-        UserWarning: recordings are partly unlabeled, or the training set lacks some phones or has test recordings.
+        UserWarning: recordings are partly unlabeled, or the training set lacks some phones.
     """
     if tier and not any(recording.labels.suffix.lower() == ".textgrid" for recording in recordings):
         raise ValueError(f"--data.tier applies to TextGrid files, but the labels in {folder} are in another format.")
@@ -69,8 +66,6 @@ def recorded_speech(
     entry = cached(folder, key, partial(store_splits, folder, splits, tier), options)
     warn_of(folder, UNLABELED, entry.values["partly_labeled"])
     warn_of(folder, "phones that do not occur in the training set", entry.values["untrained_phones"])
-    warn_of(folder, f"{OTHER_ENCODING} (save them as UTF-8)", entry.values["not_unicode"])
-    warn_of(folder, COPIES, entry.values["copies"])
 
     def places_of(split: str) -> tuple[str, ...]:
         return outermost((member.place for member in splits.get(split, ())), (other.place for other in recordings))
@@ -92,26 +87,11 @@ def recorded_speech(
     )
 
 
-class Survey(NamedTuple):
-    """What the label files and the audio headers tell.
-
-    Attributes:
-        phones: the phones of each split.
-        seconds: the duration of all recordings.
-        not_unicode: the label files whose phones depend on a guess of their encoding.
-    """
-
-    phones: dict[str, set[str]]
-    seconds: float
-    not_unicode: list[str]
-
-
-def survey(folder: Path, splits: Splits, tier: str | None) -> Survey:
-    """Check all label files, so that a mistake in them is reported before the slow part starts."""
+def survey(folder: Path, splits: Splits, tier: str | None) -> tuple[dict[str, set[str]], float]:
+    """Check all label files before the slow part starts. Return the phones of each split, and the seconds of audio."""
     phones: dict[str, set[str]] = {name: set() for name in splits}
     seconds = 0.0
     ends = {}
-    not_unicode = []
     for name, members in splits.items():
         for recording in members:
             path = folder / recording.labels
@@ -119,19 +99,17 @@ def survey(folder: Path, splits: Splits, tier: str | None) -> Survey:
             segments = read_segments(path, header, tier)
             phones[name].update(segment.phone for segment in segments)
             seconds += header.duration
-            if not all(segment.phone.isascii() for segment in segments) and examine(path).has_windows_bytes:
-                not_unicode.append(str(recording.labels))
             if path.suffix.lower() == ".phn":
                 ends[path] = (segments[-1].end, header)
     check_sample_rates(ends)
-    return Survey(phones, seconds, not_unicode)
+    return phones, seconds
 
 
 def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArrayStore) -> dict[str, Any]:
     """Write the windows of each split, one recording at a time, and return what else the task needs to know."""
-    found = survey(folder, splits, tier)
-    store.check_space(round(found.seconds / FRAME_SHIFT) * FRAME_BYTES)
-    phones = sorted(set().union(*found.phones.values()))
+    found, seconds = survey(folder, splits, tier)
+    store.check_space(round(seconds / FRAME_SHIFT) * FRAME_BYTES)
+    phones = sorted(set().union(*found.values()))
     classes = {phone: number for number, phone in enumerate(phones)}
     # A speaker whose recordings are in several splits is normalized alike in all of them.
     moments: dict[str, Moments] = {}
@@ -151,15 +129,14 @@ def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArraySto
         checksum.update(f"{name} {groups.setdefault(recording.group, len(groups))}".encode())
         checksum.update((folder / recording.audio).read_bytes())
         checksum.update(utterance.labels.astype("<i8").tobytes())
+    contents.check(folder)
     for writer in writers.values():
         writer.normalize_speakers()
     store_groups(store, writers[TRAIN], splits[TRAIN])
     return {
         "phones": phones,
-        "untrained_phones": [phone for phone in phones if phone not in found.phones[TRAIN]],
+        "untrained_phones": [phone for phone in phones if phone not in found[TRAIN]],
         "partly_labeled": partly_labeled,
-        "not_unicode": found.not_unicode,
-        "copies": contents.copies(),
         "digest": checksum.hexdigest()[:16],
     }
 

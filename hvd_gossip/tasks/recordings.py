@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from hvd_gossip.tasks.folder import files_below, warn_of
+from hvd_gossip.tasks.folder import check_few, files_below, refuse, warn_of
 from hvd_gossip.tasks.phone_labels import LABEL_SUFFIXES, is_transcript
 
 __all__ = ["Recording", "find_recordings"]
@@ -24,6 +24,7 @@ FORMAT_FOLDERS = frozenset((
     "alignments",
 ))  # fmt: skip
 """Folders that separate audio from labels, and do not stand for a speaker."""
+BYPRODUCTS = re.compile(r"prompt-.+|(pm|phr|wrd)_?lab|recording|wavn|wrd|phr|syl")
 CONTENT_WORDS = re.compile(
     r"wav|flac|audio|sound|clip|record|speech|corpus|data|lab|align|grid|pho?n|annot|segment|transcri|mfa|maus|^out",
     re.IGNORECASE,
@@ -63,14 +64,17 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
         The recordings in alphabetical order, or an empty list if there is no audio file.
 
     Raises:
-        ValueError: no audio file has labels, it is unclear which labels to use, or a folder cannot be read.
+        ValueError: more than a few recordings have no labels, some are in another format, it is unclear which labels
+            to use, or a folder cannot be read.
 
     Warns:
         UserWarning: audio or label files are skipped.
     """
-    paths = without_voice_byproducts(folder, speech_files(folder))
+    paths = without_voice_byproducts(speech_files(folder))
     audio = by_utterance(folder, paths, AUDIO_SUFFIXES)
-    check_audio_formats(folder, paths, audio)
+    others = [path for path in paths if path.suffix.lower() in OTHER_AUDIO_SUFFIXES]
+    unconverted = [path for path in others if utterance_name(path) not in audio]
+    refuse(folder, "recordings in an unsupported format", unconverted, "Convert them to WAV or FLAC.")
     if not audio:
         return []
     if label_folder is None:
@@ -89,7 +93,7 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
     crossed = [f"{audio[name]} with {labels[other]}" for name, other in pairs.items() if may_be_speakers(name, other)]
     what = "pairing files whose folders may be different speakers (if they are not, name the folders wav and lab)"
     warn_of(folder, what, crossed)
-    warn_of(folder, "skipping recordings without labels", missing)
+    check_few(folder, "recordings without labels", missing, len(audio))
     used = set(pairs.values())
     unused = [path for name, path in labels.items() if name not in used and name not in audio]
     advice = "" if label_folder else " (--data.labels chooses a folder)"
@@ -144,29 +148,11 @@ def speech_files(folder: Path) -> list[Path]:
         raise ValueError(f"{error.filename} cannot be read: {error.strerror}") from error
 
 
-def check_audio_formats(folder: Path, paths: list[Path], audio: Files) -> None:
-    """Report recordings that exist only in a format that is not read."""
-    others = [path for path in paths if path.suffix.lower() in OTHER_AUDIO_SUFFIXES]
-    if others and not audio:
-        raise ValueError(
-            f"{folder / others[0]} is in the format {others[0].suffix}, which is not supported. Convert the recordings "
-            "to WAV or FLAC."
-        )
-    unconverted = [path for path in others if utterance_name(path) not in audio]
-    warn_of(folder, "skipping audio files in formats other than WAV, FLAC and SPHERE", unconverted)
-
-
-def without_voice_byproducts(folder: Path, paths: list[Path]) -> list[Path]:
-    """Skip the other folders of a Festival voice, such as prompt-wav, which hold versions of the same utterances."""
+def without_voice_byproducts(paths: list[Path]) -> list[Path]:
+    """Skip the folders in which a Festival voice keeps other versions of the utterances in wav and lab."""
     parents = {path.parent for path in paths}
     voices = {parent.parent for parent in parents if parent.name == "wav" and parent.with_name("lab") in parents}
-    skipped = {
-        parent
-        for parent in parents
-        if parent.parts and parent.parent in voices and parent.name.lower() not in FORMAT_FOLDERS
-    }
-    warn_of(folder, "skipping folders beside wav and lab", sorted(skipped))
-    return [path for path in paths if path.parent not in skipped]
+    return [path for path in paths if not (path.parent.parent in voices and BYPRODUCTS.fullmatch(path.parent.name))]
 
 
 def by_utterance(folder: Path, paths: list[Path], suffixes: tuple[str, ...]) -> Files:

@@ -6,13 +6,12 @@ import re
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
 
-from hvd_gossip.tasks.folder import warn_of
+from hvd_gossip.tasks.folder import refuse
 from hvd_gossip.tasks.recordings import Recording
 from hvd_gossip.tasks.splits import TEST, TRAIN, assign_splits
 
-__all__ = ["Split", "find_speakers", "split_recordings"]
+__all__ = ["Splits", "find_speakers", "split_recordings"]
 
 TEST_STRIDE = 10
 SESSION = re.compile(
@@ -22,17 +21,7 @@ SESSION = re.compile(
 )
 """Folders that divide the recordings of a speaker."""
 
-
-class Split(NamedTuple):
-    """The recordings of the training set, the test set and perhaps a validation set.
-
-    Attributes:
-        members: the recordings of each set.
-        rule: how the test set was chosen, in words.
-    """
-
-    members: dict[str, list[Recording]]
-    rule: str
+Splits = dict[str, list[Recording]]
 
 
 def find_speakers(recordings: Sequence[Recording]) -> dict[Path, Path]:
@@ -58,7 +47,7 @@ def find_speakers(recordings: Sequence[Recording]) -> dict[Path, Path]:
     return speakers if len(set(speakers.values())) > 1 else {group: group for group in stems}
 
 
-def split_recordings(folder: Path, recordings: list[Recording], test: Sequence[str] = ()) -> Split:
+def split_recordings(folder: Path, recordings: list[Recording], test: Sequence[str] = ()) -> tuple[Splits, str]:
     """Split recordings as the user chose, or by folders such as train and test, or else by speaker.
 
     Args:
@@ -66,11 +55,11 @@ def split_recordings(folder: Path, recordings: list[Recording], test: Sequence[s
         recordings: in alphabetical order.
         test: the folders, files or patterns that the user chose as the test set.
 
-    Raises:
-        ValueError: the training set or the test set would be empty.
+    Returns:
+        The recordings of each split, and how the test set was chosen, in words.
 
-    Warns:
-        UserWarning: recordings are skipped, or test data or test speakers may be in the training set.
+    Raises:
+        ValueError: the training set or the test set would be empty, or test data or speakers may be trained on.
     """
     splits = assign_splits(folder, [recording.place for recording in recordings], test, by_folder=True)
     if splits is None:
@@ -79,10 +68,10 @@ def split_recordings(folder: Path, recordings: list[Recording], test: Sequence[s
     for recording in recordings:
         if recording.place in splits:
             members[splits[recording.place]].append(recording)
-    return Split(dict(members), "chosen with --data.test" if test else "chosen by folder name")
+    return (dict(members), "chosen with --data.test" if test else "chosen by folder name")
 
 
-def split_off_test(folder: Path, recordings: list[Recording]) -> Split:
+def split_off_test(folder: Path, recordings: list[Recording]) -> tuple[Splits, str]:
     """Use every tenth speaker or utterance for testing, or the last one if there are fewer than ten."""
     if len(recordings) < 2:
         raise ValueError(f"{folder} has only one recording, but training and testing need at least one each.")
@@ -99,13 +88,9 @@ def split_off_test(folder: Path, recordings: list[Recording]) -> Split:
     for recording, owner in zip(recordings, owners, strict=True):
         members[TEST if owner in tested else TRAIN].append(recording)
     if unit == "speaker":
-        warn_of_shared_folders(folder, distinct, tested)
-    return Split(members, f"every tenth {unit}" if len(distinct) >= TEST_STRIDE else f"the last {unit}")
-
-
-def warn_of_shared_folders(folder: Path, speakers: list[Path], tested: set[Path]) -> None:
-    """Warn if a folder name occurs in both sets, because that folder could be the true speaker."""
-    trained = {part for speaker in speakers if speaker not in tested for part in speaker.parts}
-    shared = {part for speaker in tested for part in speaker.parts if part in trained}
-    what = "folders in both the training and the test set (if they are speakers, choose the test set with --data.test)"
-    warn_of(folder, what, sorted(shared))
+        # Such a folder could be the true speaker.
+        trained = {part for speaker in distinct if speaker not in tested for part in speaker.parts}
+        shared = {part for speaker in tested for part in speaker.parts if part in trained}
+        what = "folders that would be in both the training and the test set"
+        refuse(folder, what, sorted(shared), "Choose the test speakers with --data.test.")
+    return (members, f"every tenth {unit}" if len(distinct) >= TEST_STRIDE else f"the last {unit}")

@@ -14,7 +14,7 @@ from hvd_gossip.tasks.speech import PADDING, WINDOW_LENGTH, Windows, cut_windows
 
 __all__ = ["CACHE_FORMAT", "Moments", "Utterance", "WindowWriter", "stored_windows"]
 
-CACHE_FORMAT = 4
+CACHE_FORMAT = 5
 """Increase this whenever the same files would give other arrays, so that old cache entries are not used."""
 
 

@@ -14,8 +14,7 @@ from bisect import bisect
 from pathlib import Path
 from typing import NamedTuple
 
-from hvd_gossip.tasks.text_encodings import NoTextError, examine
-from hvd_gossip.utils.text_files import open_bytes
+from hvd_gossip.utils.text_files import open_bytes, read_pieces
 
 __all__ = ["PAUSES", "Interval", "Tier", "find_phone_tier", "read_tiers", "speech_of_others"]
 
@@ -112,7 +111,10 @@ def read_tiers(path: Path) -> list[Tier]:
     Raises:
         ValueError: the file is damaged, binary or not a TextGrid.
     """
-    text = read_text(path)
+    with open_bytes(path) as file:
+        if file.read(12) == b"ooBinaryFile":
+            raise ValueError(f"{path} is a binary TextGrid. Save it from Praat as a text file.")
+    text = unicodedata.normalize("NFC", "".join(read_pieces(path)))
     values = Values(path, text)
     if CHRONOLOGICAL in text[:100]:
         tiers = parse_chronological(values)
@@ -121,18 +123,6 @@ def read_tiers(path: Path) -> list[Tier]:
     else:
         raise ValueError(f"{path} is not a valid TextGrid. Save it from Praat as a text file.")
     return [tier for tier in tiers if tier.has_intervals]
-
-
-def read_text(path: Path) -> str:
-    """Return the text of a TextGrid file."""
-    try:
-        return unicodedata.normalize("NFC", "".join(examine(path).pieces()))
-    except NoTextError as error:
-        if path.is_file():
-            with open_bytes(path) as file:
-                if file.read(12) == b"ooBinaryFile":
-                    raise ValueError(f"{path} is a binary TextGrid. Save it from Praat as a text file.") from error
-        raise
 
 
 def parse_by_tier(values: Values) -> list[Tier]:

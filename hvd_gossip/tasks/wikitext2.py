@@ -8,10 +8,9 @@ from itertools import chain
 from pathlib import Path
 
 from hvd_gossip.tasks.base import DataSummary, Task, large_recipe
-from hvd_gossip.tasks.folder import find_folder, find_place, warn_of
+from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.text import END, Tokens, encode, language_task, split_sequences, vocabulary
-from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, TextFile, examine
-from hvd_gossip.utils.text_files import COMPRESSED_SUFFIXES
+from hvd_gossip.utils.text_files import COMPRESSED_SUFFIXES, read_pieces
 
 __all__ = ["wikitext2"]
 
@@ -56,8 +55,7 @@ def wikitext2(folder: str | None = None) -> Task:
     paths = [find_file(path / f"wiki.{split}.{suffix}") for split in ("train", "test")]
     if missing := [file for file in paths if not file.is_file()]:
         raise ValueError(f"{missing[0]} is missing. The folder must contain {FILES}.")
-    train, test = map(examine, paths)
-    warn_of(path, WINDOWS_NOTE, [file.path.name for file in (train, test) if file.has_windows_bytes])
+    train, test = paths
     # The text is read twice, because a list of its words would take many times the size of the file.
     numbers = vocabulary(chain.from_iterable(read_words(train)), 1)
     return language_task(
@@ -69,7 +67,7 @@ def wikitext2(folder: str | None = None) -> Task:
         width=650,
         dropout=0.5,
         recipe=RECIPE,
-        summary=DataSummary(tuple(numbers), (test.path.name,)),
+        summary=DataSummary(tuple(numbers), (test.name,)),
     )
 
 
@@ -79,29 +77,27 @@ def find_file(path: Path) -> Path:
     return next((candidate for candidate in candidates if candidate.exists()), path)
 
 
-def read_sequences(file: TextFile, numbers: dict[str, int]) -> Tokens:
+def read_sequences(path: Path, numbers: dict[str, int]) -> Tokens:
     """Read a file as sequences of the numbers of its words.
 
     Raises:
         ValueError: the file holds too few words.
     """
-    sequences = split_sequences(encode(chain.from_iterable(read_words(file)), numbers), SEQUENCE_LENGTH)
+    sequences = split_sequences(encode(chain.from_iterable(read_words(path)), numbers), SEQUENCE_LENGTH)
     if not len(sequences):
-        count = sum(map(len, read_words(file)))
-        raise ValueError(f"{file.path} contains {count} words, but needs more than {SEQUENCE_LENGTH}.")
+        count = sum(map(len, read_words(path)))
+        raise ValueError(f"{path} contains {count} words, but needs more than {SEQUENCE_LENGTH}.")
     return sequences
 
 
-def read_words(file: TextFile) -> Iterator[list[str]]:
+def read_words(path: Path) -> Iterator[list[str]]:
     """Yield the words of a file piece by piece, with a token for the end of each line."""
     rest, last = "", "\n"
     line = 1
-    for piece in file.pieces(PIECE_LENGTH):
+    for piece in read_pieces(path, PIECE_LENGTH):
         words, last = (rest + LINE_END.sub(f" {END} ", piece)).split(), piece[-1]
         if rest and len(words[0]) > PIECE_LENGTH:
-            raise ValueError(
-                f"{file.path}, line {line} has a word longer than the limit of {PIECE_LENGTH:,} characters."
-            )
+            raise ValueError(f"{path}, line {line} has a word longer than the limit of {PIECE_LENGTH:,} characters.")
         line += piece.count("\n")
         rest = "" if last.isspace() else words.pop()
         yield words

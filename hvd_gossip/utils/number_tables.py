@@ -8,22 +8,18 @@ from __future__ import annotations
 import csv
 import os
 import re
-import tempfile
 import warnings
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
-from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from hvd_gossip.utils.text_files import MAX_LINE, is_compressed, open_bytes, read_lines
+from hvd_gossip.utils.text_files import MAX_LINE, open_bytes, read_lines
 
 __all__ = ["Header", "Line", "read_table", "to_number"]
 
 MAX_BYTES = 256_000_000
 MAX_LINES = 20_000_000
-BLOCK = 2**20
 MAX_TITLE_LINES = 30
 QUOTED = re.compile(r'"[^"]*"')
 FAILED_FORMULA = r"#(?:N/A|NV|NAME\?|(?:REF|VALUE|DIV/0|NUM|NULL|BEZUG|WERT)!)(?!\w)"
@@ -96,44 +92,46 @@ def read_table(path: str, max_line: int = MAX_LINE) -> Iterator[Line]:
     Raises:
         ValueError: the file cannot be read, is no text, or is beyond a limit.
     """
+    file = Path(os.path.expanduser(path))  # noqa: PTH111 (that of Path raises for a name such as ~old.csv)
+    _check_size(file)
+    lines = (line for line in read_lines(file, max_line) if not NO_CONTENT.fullmatch(line[1]))
+    start = [_split(*line) for line in islice(lines, MAX_TITLE_LINES + 2)]
+    header = max(0, next((index for index, line in enumerate(start) if _is_row(line)), 0) - 1)
     delimiter = None
-    with _plain_file(path) as plain:
-        lines = (line for line in read_lines(plain, max_line) if not NO_CONTENT.fullmatch(line[1]))
-        start = _without_title(list(islice(lines, MAX_TITLE_LINES + 2)))
-        if start and _has_names(_split(*start[0])):
-            number, text = start.pop(0)
-            is_single = not re.search("[,;|]", text) and all(len(below.split()) == 1 for _, below in start[:1])
-            # Only a header tells that two tabs have an empty cell between them, or that there is a single column.
-            delimiter = "\t" if "\t" in text or is_single else None
-            yield Header(*_split(number, text, delimiter))
-        for number, text in chain(start, lines):
-            yield _split(number, text, delimiter)
+    # Without a header, a title could also be a mistyped row, so it is not skipped.
+    if start and _is_header(start[header]):
+        number, text = start[header][:2]
+        start = start[header + 1 :]
+        is_single = not re.search("[,;|]", text) and all(len(below.text.split()) == 1 for below in start[:1])
+        # Only a header tells that two tabs have an empty cell between them, or that there is a single column.
+        delimiter = "\t" if "\t" in text or is_single else None
+        yield Header(*_split(number, text, delimiter))
+    for number, text in chain((line[:2] for line in start), lines):
+        yield _split(number, text, delimiter)
 
 
-def _without_title(start: list[tuple[int, str]]) -> list[tuple[int, str]]:
-    """Return the first lines from the header on. Without a header, a title could also be a mistyped row, and stays."""
-    first_row = next((index for index, line in enumerate(start) if _has_numbers(_split(*line))), 0)
-    if first_row > 1 and _has_names(_split(*start[first_row - 1])):
-        return start[first_row - 1 :]
-    return start
+def _check_size(path: Path) -> None:
+    """Check the limits. Counting takes a fraction of a second, where parsing would take a minute."""
+    # Only one rank would receive the lines from a pipe, and a device might never end.
+    if path.exists() and not path.is_file():
+        raise ValueError(f"{path} is not a regular file")
+    size = lines = 0
+    with open_bytes(path) as file:
+        while block := file.read(2**20):
+            size += len(block)
+            lines += block.count(b"\n") or block.count(b"\r")
+            if size > MAX_BYTES or lines > MAX_LINES:
+                raise ValueError(f"the file exceeds the limit of {MAX_BYTES // 10**6} MB or {MAX_LINES:,} lines")
 
 
-def _has_numbers(line: Line) -> bool:
+def _is_row(line: Line) -> bool:
     """Return whether a line looks like a row of data, and not like a title that mentions a number."""
     cells = list(filter(None, line.cells))
-    count = sum(map(_is_number, cells))
+    count = sum(bool(re.fullmatch(r"[-+]?\d*[.,]?\d+\.?([eE][-+]?\d+)?", cell)) for cell in cells)
     return count >= max(min(2, len(cells)), len(cells) / 2, 1)
 
 
-def _is_number(cell: str) -> bool:
-    try:
-        to_number(cell)
-    except ValueError:
-        return False
-    return True
-
-
-def _has_names(line: Line) -> bool:
+def _is_header(line: Line) -> bool:
     return bool(line.cells) and not line.attributes and all(map(NAME.match, filter(None, line.cells)))
 
 
@@ -178,38 +176,3 @@ def _cells(content: str, delimiter: str) -> list[str]:
     cells = [cell.strip() for cell in next(csv.reader([content], delimiter=delimiter, skipinitialspace=True))]
     # Numbers may be separated by blanks and by commas in one line.
     return [word for cell in cells for word in (cell.split() if NUMBERS.fullmatch(cell) else [cell])]
-
-
-@contextmanager
-def _plain_file(name: str) -> Iterator[Path]:
-    """Yield the file, or a decompressed copy of it, once it is known to be within the limits."""
-    path = Path(os.path.expanduser(name))  # noqa: PTH111 (that of Path raises for a name such as ~old.csv)
-    for _ in _blocks(path):
-        pass
-    if not is_compressed(path):
-        yield path
-        return
-    with tempfile.NamedTemporaryFile() as copy:
-        copy.writelines(_blocks(path))
-        copy.flush()
-        try:
-            yield Path(copy.name)
-        except ValueError as error:
-            raise ValueError(str(error).replace(copy.name, name)) from error
-
-
-def _blocks(path: Path) -> Iterator[bytes]:
-    """Yield the bytes of a file; counting them takes a fraction of a second, where parsing would take a minute."""
-    size = lines = 0
-    try:
-        if path.exists() and not path.is_file():
-            # Only one rank would receive the lines from a pipe, and a device might never end.
-            raise OSError(f"{path} is not a regular file")
-        with open_bytes(path) as file:
-            for block in iter(partial(file.read, BLOCK), b""):
-                size, lines = size + len(block), lines + (block.count(b"\n") or block.count(b"\r"))
-                if size > MAX_BYTES or lines > MAX_LINES:
-                    raise OSError(f"it exceeds the limit of {MAX_BYTES // 10**6} MB or {MAX_LINES:,} lines")
-                yield block
-    except Exception as error:  # each compression has errors of its own
-        raise ValueError(f"the file cannot be read: {getattr(error, 'strerror', None) or error}") from error

@@ -1,82 +1,96 @@
-"""Text files as people save them: with or without a byte order mark, in UTF-16, with any ends of lines."""
+"""Text files in UTF-8 or with a byte order mark, with any line endings, and optionally compressed."""
 
 from __future__ import annotations
 
-import codecs
-import importlib
-import re
+import json
+import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
-from io import TextIOWrapper
+from io import BufferedReader, TextIOWrapper
 from pathlib import Path
-from typing import BinaryIO
 
-__all__ = ["COMPRESSED_SUFFIXES", "is_compressed", "marked_encoding", "open_bytes", "open_text", "read_lines"]
+from hvd_gossip.utils.terminal import shell_path
+
+__all__ = ["COMPRESSED_SUFFIXES", "marked_encoding", "open_bytes", "open_text", "read_lines", "read_pieces"]
 
 MAX_LINE = 2**24
-"""Characters of a line; a file without ends of lines must not fill the memory."""
-# UTF-32 comes first: its mark begins with that of UTF-16.
-MARKS = {
-    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
-    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-    "utf-8-sig": (codecs.BOM_UTF8,),
-}
-COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".lzma")
-SIGNATURES = re.compile(rb"(?P<gzip>\x1f\x8b)|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P))|(?P<lzma>\xfd7zXZ\0|\]\0\0)")
-"""The first bytes of compressed files, by the module that reads them. Downloads do not always keep the right suffix."""
+"""In characters. A file without line endings must not fill the memory."""
+COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 
 
-def compression_module(path: Path) -> str | None:
-    """Return the name of the module that decompresses a file, or None if the file is not compressed."""
-    with path.open("rb") as file:
-        found = SIGNATURES.match(file.read(10))
-    return found.lastgroup if found else None
-
-
-def is_compressed(path: Path) -> bool:
-    """Return whether a file is compressed by gzip, bzip2 or xz."""
-    return compression_module(path) is not None
-
-
-def open_bytes(path: Path) -> BinaryIO:
-    """Open a regular file for reading, and decompress it if needed."""
-    return importlib.import_module(compression_module(path) or "io").open(path, "rb")
-
-
-def marked_encoding(start: bytes) -> str | None:
-    """Return the encoding that the byte order mark at the start of a file names, or None without a mark."""
-    return next((name for name, marks in MARKS.items() if start.startswith(marks)), None)
-
-
-def open_text(path: Path) -> TextIOWrapper:
-    """Open a text file in UTF-8, or in the encoding that its byte order mark names, whatever the locale.
-
-    Bytes that are no UTF-8 stay what they are in Python's names of files, so a comment in Latin-1 does no harm.
+@contextmanager
+def open_bytes(path: Path) -> Iterator[BufferedReader]:
+    """Open a file for reading, and decompress it if needed.
 
     Raises:
-        OSError: the file cannot be opened.
+        ValueError: the file cannot be read or decompressed.
     """
-    file = path.open("rb")
-    encoding = marked_encoding(file.peek(4)) or "utf-8-sig"
-    return TextIOWrapper(file, encoding, errors="surrogateescape")
+    from xopen import xopen
+
+    try:
+        # Given a descriptor, xopen goes by the content. Browsers unpack downloads and keep their suffixes.
+        with os.fdopen(os.open(path, os.O_RDONLY), "rb") as raw, xopen(raw, "rb", threads=0) as file:
+            yield BufferedReader(file)  # type: ignore[type-var]
+    except ValueError:
+        raise
+    except Exception as error:  # Each compression has its own errors.
+        raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+
+
+@contextmanager
+def open_text(path: Path) -> Iterator[TextIOWrapper]:
+    """Open a text file for reading, whatever the locale.
+
+    Raises:
+        ValueError: the file cannot be read, or is not Unicode.
+    """
+    with open_bytes(path) as file:
+        try:
+            yield TextIOWrapper(file, marked_encoding(file.peek(4)))
+        except UnicodeDecodeError as error:
+            raise not_unicode(path, error.object[max(0, error.start - 20) : error.end + 10]) from error
+
+
+def marked_encoding(start: bytes) -> str:
+    """Return the encoding that a byte order mark names, or UTF-8."""
+    encoding = json.detect_encoding(start)
+    # Without a mark, UTF-16 looks like an array of integers.
+    return "utf-8" if encoding.endswith(("-le", "-be")) else encoding
+
+
+def not_unicode(path: Path, sample: bytes | str) -> ValueError:
+    """Return the error for a file that is binary or in a legacy encoding, which cannot be guessed reliably."""
+    old = shell_path(path)
+    new = shell_path(f"{path}.new")
+    command = f"iconv -f ENCODING -t UTF-8 {old} > {new} && mv {new} {old}"
+    action = "unpack and convert" if path.suffix.lower() in COMPRESSED_SUFFIXES else "convert"
+    return ValueError(
+        f"{path} is not UTF-8 text: it contains {sample!r}. If it is text in an ENCODING such as WINDOWS-1252, "
+        f"WINDOWS-1251 or UTF-16LE, {action} it with `{command}`."
+    )
+
+
+def read_pieces(path: Path, length: int = 2**20) -> Iterator[str]:
+    """Yield the text of a file in pieces of at most `length` characters. Raises the errors of `open_text`."""
+    with open_text(path) as file:
+        for piece in iter(partial(file.read, length), ""):
+            if "\0" in piece:
+                raise not_unicode(path, "\0")
+            yield piece
 
 
 def read_lines(path: Path, max_line: int = MAX_LINE) -> Iterator[tuple[int, str]]:
-    """Yield the number of each line, from 1, and its text without the end of the line.
+    """Yield the number of each line, from 1, and its text without the line ending.
 
     Raises:
-        ValueError: the file cannot be read, is no text, or has a line of more than `max_line` characters.
+        ValueError: the file cannot be read, is not Unicode, or has a line of more than `max_line` characters.
     """
-    try:
-        with open_text(path) as file:
-            for number, line in enumerate(iter(partial(file.readline, max_line + 1), ""), start=1):
-                line = line.removesuffix("\n")
-                if "\0" in line:
-                    raise ValueError(f"{path}, line {number} is not text. Save the file as UTF-8.")
-                if len(line) > max_line:
-                    raise ValueError(f"{path}, line {number} is longer than the limit of {max_line:,} characters")
-                yield number, line
-    except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
-    except UnicodeError as error:
-        raise ValueError(f"{path} is not text ({error}). Save the file as UTF-8.") from error
+    with open_text(path) as file:
+        for number, line in enumerate(iter(partial(file.readline, max_line + 1), ""), start=1):
+            line = line.removesuffix("\n")
+            if "\0" in line:
+                raise not_unicode(path, "\0")
+            if len(line) > max_line:
+                raise ValueError(f"{path}, line {number} is longer than the limit of {max_line:,} characters")
+            yield number, line

@@ -221,10 +221,13 @@ def test_utt2spk_switches_the_normalization_on(folder: Path) -> None:
     assert set(task.labels.tolist()) == {0, 1}
 
 
-def test_utterances_without_an_alignment_are_left_out(tmp_path: Path) -> None:
+def test_a_few_utterances_may_lack_an_alignment(tmp_path: Path, monkeypatch) -> None:
     features, labels = made_up(0)
     del labels["utt1"]
     write(tmp_path, features, labels)
+    with pytest.raises(ValueError, match=r"without an alignment: 1 \('utt1'\). At most 5% of the 5"):
+        read_utterances(tmp_path)
+    monkeypatch.setattr("hvd_gossip.tasks.folder.MAX_SKIPPED", 0.2)
     with pytest.warns(UserWarning, match=r"without an alignment: 1 \('utt1'\)"):
         assert [u.speaker for u in read_utterances(tmp_path)] == ["utt0", "utt2", "utt3", "utt4"]
     write(tmp_path, features, {"other": labels["utt0"]})
@@ -251,22 +254,22 @@ def test_another_kaldi_folder_can_be_the_test_set(folder):
         load("acoustic", str(folder), test="train")
 
 
-def test_test_utterances_that_are_also_trained_on_are_named(folder):
+def test_test_utterances_that_are_also_trained_on_are_refused(folder):
     features, labels = made_up(1)
     trained_features, trained_labels = made_up(0)
     features["again"] = trained_features["utt2"]
     labels["again"] = trained_labels["utt2"]
     write(folder / "test", features, labels)
-    with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('again'\)"):
+    with pytest.raises(ValueError, match="again is held out, but the training set has a copy of it, utt2"):
         load("acoustic", str(folder))
 
 
 def test_cached_kaldi_files_repeat_their_warnings(folder):
     features, labels = made_up(0)
-    del labels["utt1"]
+    del features["utt1"]
     write(folder / "train", features, labels)
     for _ in range(2):
-        with pytest.warns(UserWarning, match="without an alignment: 1"):
+        with pytest.warns(UserWarning, match="alignments without features: 1"):
             load("acoustic", str(folder))
 
 

@@ -24,17 +24,16 @@ def test_no_long_passage_of_the_test_set_is_trained_on():
 
 def test_files_are_one_text_however_they_are_saved(tmp_path):
     (tmp_path / "plain").mkdir()
-    (tmp_path / "plain" / "all.txt").write_text(3 * TEXT, "utf-8")
+    (tmp_path / "plain" / "all.txt").write_text(f"{TEXT}b{TEXT}z{TEXT}", "utf-8")
     (mixed := tmp_path / "mixed" / "inner").mkdir(parents=True)
     (mixed / "a.md").write_bytes(codecs.BOM_UTF8 + TEXT.replace("\n", "\r\n").encode())
-    (mixed / "b").write_text(TEXT.rstrip(), "utf-16")
-    (mixed.parent / "z.txt").write_text(TEXT, "utf-8")
+    (mixed / "b").write_text("b" + TEXT.rstrip(), "utf-16")
+    (mixed.parent / "z.txt").write_text("z" + TEXT, "utf-8")
     (mixed / ".DS_Store").write_bytes(b"\0")
     (mixed / "circle").symlink_to(mixed.parent)
     (mixed / "image.png").write_bytes(b"\x89PNG\0")
-    (mixed / "russian.txt").write_text("привет, мир\n" * 100, "cp1251")
     os.mkfifo(mixed / "pipe")
-    with pytest.warns(UserWarning, match=r"skipping a file: .*image.png, line 1 is binary data.*without text: 2"):
+    with pytest.warns(UserWarning, match=r"skipping files without text: 1 \('inner/image.png'\)"):
         task = load("characters", str(mixed.parent))
     assert torch.equal(task.train.words, load("characters", str(tmp_path / "plain")).train.words)
 

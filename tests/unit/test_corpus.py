@@ -4,6 +4,8 @@ import bz2
 import gzip
 import json
 import lzma
+import shutil
+import subprocess
 import tracemalloc
 from pathlib import Path
 
@@ -13,7 +15,6 @@ from run_folders import write_experiment, write_run
 from hvd_gossip.tasks import hold_out, load
 from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.corpus import read_corpus
-from hvd_gossip.tasks.splits import name_splits
 from hvd_gossip.train import setup
 from hvd_gossip.train.options import DataConfig, TrainConfig
 
@@ -37,19 +38,22 @@ def write(folder: Path, files: dict[str, str | bytes]) -> Path:
     ("suffix", "pack"),
     [("", bytes), (".gz", gzip.compress), (".BZ2", bz2.compress), (".xz", lzma.compress), (".gz", bytes)],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize(("name", "text"), [("a.txt", TEXT), ("a.jsonl", LINES)], ids=["text", "lines"])
 def test_compression_encoding_and_line_endings_change_nothing(tmp_path, name, text, encoding, suffix, pack):
     write(tmp_path, {name + suffix: pack(text.replace("\n", "\r\n").encode(encoding))})
     assert read_corpus(tmp_path).texts == CLEAN
 
 
-@pytest.mark.parametrize(
-    "content", [TEXT.encode("cp1252"), TEXT.encode().replace("é".encode(), b"\xe9", 1)], ids=["all", "one byte"]
-)
-def test_windows_1252_is_read_with_a_note(tmp_path, content):
-    with pytest.warns(UserWarning, match=r"read as Windows-1252: 1 \('a.txt'\)"):
-        assert read_corpus(write(tmp_path, {"a.txt": content})).texts == CLEAN
+@pytest.mark.skipif(not shutil.which("iconv"), reason="iconv is not installed")
+@pytest.mark.parametrize(("text", "encoding"), [(TEXT, "1252"), ("zażółć gęślą\n", "1250"), ("привет, мир\n", "1251")])
+def test_a_legacy_encoding_is_refused_with_the_command_that_converts_it(tmp_path, text, encoding):
+    write(tmp_path, {"Anna's $text.txt": text.encode(f"cp{encoding}"), "readme.txt": "about"})
+    with pytest.raises(ValueError, match="text.txt is not UTF-8 text") as caught:
+        read_corpus(tmp_path)
+    command = str(caught.value).split("`")[1].replace("ENCODING", f"WINDOWS-{encoding}")
+    subprocess.run(command, shell=True, check=True)
+    assert read_corpus(tmp_path).texts == {"train": f"{text}about\n".encode()}
 
 
 @pytest.mark.parametrize("indent", [None, 2])
@@ -61,23 +65,30 @@ def test_json_gives_its_field_text(tmp_path, value, indent):
     assert read_corpus(write(tmp_path, {"a.json": json.dumps(value, indent=indent)})).texts == CLEAN
 
 
-def test_metadata_and_records_without_text_are_left_out_with_a_warning(tmp_path):
-    write(tmp_path, {"a.json": LINES + '\n\n{"text": null}', "info.json": '{"license": "MIT"}'})
-    with pytest.warns(UserWarning) as caught:
+def test_only_files_without_text_are_skipped(tmp_path):
+    write(tmp_path, {"a.json": LINES + '\n\n{"text": null}', "info.json": '{"license": "MIT"}', "a.PNG": b"\x89\0"})
+    with pytest.warns(UserWarning, match=r"skipping files without text: 2 \('a.PNG', 'info.json'\)"):
         assert read_corpus(tmp_path).texts == CLEAN
-    assert "1 of 301 records" in str(caught[0].message)
-    assert "fields found: 'license'" in str(caught[1].message)
+    (tmp_path / "b.txt").symlink_to("nowhere")
+    with pytest.raises(ValueError, match="b.txt cannot be read"):
+        read_corpus(tmp_path)
 
 
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        ({"a.jsonl": '{"id": 1, "body": "b"}', "b.txt": TEXT}, "fields found: 'id', 'body'"),
-        ({"a.json": '[{"body": "b"}]'}, "fields found: 'body'"),
+        ({"a.jsonl": LINES + '\n{"body": "b"}'}, "a.jsonl, record 301 has no string field 'text': {'body'"),
+        ({"a.json": LINES.replace('"text"', '"body"'), "b.txt": TEXT}, "a.json has no string field 'text'"),
+        ({"a.txt": "no mark".encode("utf-16-le")}, "a.txt is not UTF-8 text.*UTF-16LE"),
+        ({"a.txt": TEXT, "more.zip": b"PK\3\4\0"}, "more.zip is not UTF-8 text"),
+        ({"a.txt": TEXT, "a.txt.gz": gzip.compress(TEXT.encode())}, "a.txt.gz is a copy of a.txt"),
+        ({"train/a": TEXT, "train/b": "x", "test/c.gz": gzip.compress(b"x")}, "test/c.gz is held out.* train/b"),
+        ({"train/a": TEXT, "train/b": "x", "test/c": "y", "dev/d": "x"}, "dev/d is held out.* train/b"),
+        ({"a.txt": TEXT, "my_test.txt": "x"}, "whether my_test.txt is training or test data.* --data.test"),
+        ({"train.txt": TEXT, "test.txt": "x", "more.txt": "y"}, "whether more.txt is training or test data"),
         ({"a.jsonl": LINES[:-5]}, r"a.jsonl, line 300, column \d+ is not valid JSON"),
         ({"a.json": "[" * 100_000}, "cannot be read as JSON"),
         ({"a.gz": gzip.compress(TEXT.encode())[:-20]}, "a.gz cannot be read: Compressed file ended"),
-        ({"a.txt": ("привет, мир\n" * 9).encode("cp1251")}, "Save the file as UTF-8"),
         ({"train.txt": TEXT, "test.txt": "short"}, "the test files in .* contain 6 bytes"),
         ({"config.yaml": TEXT, "about.json": "{}"}, "is a run folder"),
     ],
@@ -104,16 +115,30 @@ def test_files_named_as_splits_are_those_splits(tmp_path, names):
     assert read_corpus(tmp_path).texts == {"train": b"a\n", "validation": b"b\n", "test": b"c\n"}
 
 
-def test_programs_and_titles_are_no_splits():
-    names = ["train.py", "test.py", "test_models.txt", "the_last_train.txt", "dev/notes.md", "latest.txt"]
-    assert set(name_splits(list(map(Path, names))).values()) == {None}
+@pytest.mark.parametrize(
+    ("names", "test", "expected"),
+    [
+        ("latest.txt test.py the_last_train.txt train.py", [], {"train": "0123"}),
+        ("test_1.txt test_2.txt", [], {"train": "01"}),
+        ("a.txt test.txt", [], {"train": "0", "test": "1"}),
+        ("my_test.txt train.txt", [], {"train": "1", "test": "0"}),
+        ("test-clean.txt train-clean.txt train-other.txt", [], {"train": "12", "test": "0"}),
+        ("test/a.txt train/acid_test.txt", [], {"train": "1", "test": "0"}),
+        ("a.txt acid_test.txt b.txt the_last_train.txt", ["a"], {"train": "123", "test": "0"}),
+        ("more.txt test.txt train.txt", ["test.txt"], {"train": "02", "test": "1"}),
+    ],
+)
+def test_every_file_is_in_one_split(tmp_path, names, test, expected):
+    write(tmp_path, {name: str(number) for number, name in enumerate(names.split())})
+    texts = read_corpus(tmp_path, test).texts
+    assert {split: text.decode().replace("\n", "") for split, text in texts.items()} == expected
 
 
 def test_the_validation_files_serve_validation_or_else_testing(tmp_path):
     write(tmp_path, {"train.txt": TEXT, "valid.txt": "v" * 64})
     assert len(load("characters", str(tmp_path)).test) == 2
     write(tmp_path, {"test.txt": "t" * 96, "README": "about"})
-    with pytest.warns(UserWarning, match=r"skipping files that are not named train, valid or test: 1 \('README'\)"):
+    with pytest.warns(UserWarning, match=r"skipping documentation.*: 1 \('README'\)"):
         task = load("characters", str(tmp_path))
     validated = hold_out(task, 0.1, seed=1)
     assert (len(task.test), len(validated.test)) == (3, 2)
@@ -139,8 +164,7 @@ def test_a_run_of_an_earlier_release_keeps_its_text(tmp_path):
     joined = write(tmp_path / "joined", {"all.txt": f"{LINES}\n{TEXT}"})
     run = write_run(tmp_path / "run", task="characters")
     config = TrainConfig(task="characters", run=str(run), data=DataConfig(folder=str(folder)))
-    with pytest.warns(UserWarning, match=r"named like test data.*'test.jsonl'"):
-        assert setup.load_task(config, 4).digest == characters(str(joined)).digest
+    assert setup.load_task(config, 4).digest == characters(str(joined)).digest
 
 
 def test_json_lines_are_not_held_in_memory(tmp_path):
@@ -154,15 +178,8 @@ def test_json_lines_are_not_held_in_memory(tmp_path):
         tracemalloc.stop()
 
 
-def test_a_test_file_that_is_also_trained_on_is_named(tmp_path):
-    files = {"train/a.txt": TEXT, "train/b.txt": "same", "test/c.txt.gz": gzip.compress(b"same"), "test/d.txt": "other"}
-    with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('test/c.txt.gz'\)"):
-        read_corpus(write(tmp_path, files))
-
-
-@pytest.mark.parametrize("name", ["held/b.txt", "b", "held"])
-@pytest.mark.parametrize(("content", "cause"), [(b"", "is empty"), ("привет".encode("cp1251"), "is not text in UTF-8")])
-def test_a_chosen_test_file_without_text_is_explained(tmp_path, name, content, cause):
+@pytest.mark.parametrize(("content", "cause"), [(b"", "contain 0 bytes"), (b"\xef\xf0", "b.txt is not UTF-8")])
+def test_a_chosen_test_file_without_text_is_explained(tmp_path, content, cause):
     write(tmp_path, {"a.txt": TEXT, "held/b.txt": content})
-    with pytest.raises(ValueError, match=rf"has no text to test on: .*b\.txt {cause}"):
-        read_corpus(tmp_path, [name])
+    with pytest.raises(ValueError, match=cause):
+        load("characters", str(tmp_path), test="held")

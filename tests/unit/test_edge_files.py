@@ -121,7 +121,7 @@ def test_invalid_files_are_refused(write_edges: Any, lines: tuple[str, ...], n: 
 def test_a_missing_or_binary_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "binary").write_bytes(b"\xff\xfe\x00")
     for name in ("nowhere", "binary"):
-        with pytest.raises(ValueError, match=r"the file cannot be read|is not text"):
+        with pytest.raises(ValueError, match=r"cannot be read|is not UTF-8 text"):
             graphs.schedule(f"file:{tmp_path / name}", 2)
 
 

@@ -125,9 +125,17 @@ def test_litter_changes_nothing(folder: Path) -> None:
 
 def test_subfolders_are_read_and_what_is_left_out_is_told(folder: Path) -> None:
     photograph(folder / "train/n01/more/a.webp", 8, 8, (0, 0, 0))
-    (folder / "train/n01/b.heic").touch()
-    with pytest.warns(UserWarning, match=r"skipping files.*: 1 \('n01/b\.heic'\)"):
+    (folder / "train/n01/boxes.txt").touch()
+    with pytest.warns(UserWarning, match=r"skipping files.*: 1 \('n01/boxes\.txt'\)"):
         assert load("imagenet", str(folder)).labels.tolist() == [0, 0, 0, 0, 1, 1, 1]
+
+
+@pytest.mark.parametrize("name", ["n01/b.heic", "n01/more.zip", "n03/a.heic", "loose.png"])
+def test_images_are_never_left_out(folder: Path, name: str) -> None:
+    (folder / "train" / name).parent.mkdir(exist_ok=True)
+    (folder / "train" / name).touch()
+    with pytest.raises(ValueError, match=f"unsupported extension: 1 .'{name}'"):
+        load("imagenet", str(folder))
 
 
 def test_limits_are_told_at_the_start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -140,10 +140,10 @@ def test_the_command_in_the_message_unpacks_the_archives(tmp_path, capsys, expec
         assert all((folder / name).exists() for name in PACKED[state])
 
 
-def test_classes_may_stay_packed_if_val_does_not_have_them(tmp_path):
+def test_a_class_that_is_still_packed_is_not_left_out(tmp_path):
     write(tmp_path, below("train", CLASS_TARS) | without(TRAIN | SORTED, "n02110185"))
-    with pytest.warns(UserWarning, match=r"skipping files outside the class folders: 1 \('n02110185\.tar'\)"):
-        assert load("imagenet", str(tmp_path)).summary.classes == ("n02100735", "n02119789")
+    with pytest.raises(ValueError, match="still in tar archives"):
+        load("imagenet", str(tmp_path))
 
 
 MISTAKES = {

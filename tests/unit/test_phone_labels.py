@@ -56,7 +56,7 @@ def test_every_format_gives_the_same_segments(tmp_path, name, encoding, newline)
     assert read(tmp_path / name, FILES[name], encoding, newline) == SEGMENTS
 
 
-@pytest.mark.parametrize(("phone", "encoding"), [("é", "utf-8"), ("e\u0301", "utf-8"), ("é", "cp1252")])
+@pytest.mark.parametrize(("phone", "encoding"), [("é", "utf-8"), ("e\u0301", "utf-8")])
 def test_an_accented_phone_has_one_spelling(tmp_path, phone, encoding):
     assert read(tmp_path / "a.lab", f"#\n0.5 125 {phone}\n", encoding) == ((0, 0.5, "é"),)
 
@@ -124,7 +124,7 @@ def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
         ("a.phn", "0 2400 a\n1600 4000 i", ", line 2: 'i' starts at 0.2 s, but must not start before 0.3 s"),
         ("a.phn", "0 8000 a", " ends at 1 s, but its recording lasts 0.5 s. If the audio was resampled"),
         ("a.lab", "0 4000 a", " ends at 0.0004 s, but its recording lasts 0.5 s"),
-        ("a.lab", "\0\1\2\3\4\5", ", line 1 is binary data"),
+        ("a.lab", "\0\1\2\3\4\5", " is not UTF-8 text"),
         ("a.TextGrid", "hello", " is not a valid TextGrid"),
         ("a.TextGrid", textgrid(["words"]), ": the only tier, 'words', holds a transcript"),
         ("a.TextGrid", textgrid(["anna"]).replace('"a"', '"a b"').replace('"i"', '"我们今天走路回家"'), ": the only"),

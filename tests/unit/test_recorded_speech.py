@@ -148,7 +148,6 @@ def test_a_phone_that_only_the_test_set_has_is_named(folder):
     [
         ("train/lab/b.lab", "label files without a WAV, FLAC or SPHERE file"),
         ("train/wav/a.WAV.wav", "already have a file of this kind"),
-        ("train/prompt-wav/a.wav", "folders beside wav and lab"),
     ],
 )
 def test_skipped_files_are_named(folder, name, message):
@@ -161,17 +160,21 @@ def test_skipped_files_are_named(folder, name, message):
 
 
 @pytest.mark.parametrize("copy", [os.symlink, shutil.copytree])
-def test_test_recordings_that_are_also_trained_on_are_named_on_every_load(folder, copy):
+def test_test_recordings_that_are_also_trained_on_are_refused_on_every_load(folder, copy):
     write_corpus(folder, ["anna/1", "ben/1"])
     copy(folder / "ben", folder / "test")
     for _ in range(2):
-        with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('test/1.wav'\)"):
+        with pytest.raises(
+            ValueError, match="test/1.wav is held out, but the training set has a copy of it, ben/1.wav"
+        ):
             load_folder(folder)
 
 
-def test_recordings_outside_the_splits_are_named(folder):
-    with pytest.warns(UserWarning, match=r"not named train, valid or test: 1 \('doc/a.wav'\)"):
-        assert len(load_folder(write_corpus(folder, ["doc/a", "test/a", "train/a"])).train) == 3
+def test_of_the_folders_beside_wav_and_lab_only_those_of_festival_are_skipped(folder):
+    write_corpus(folder, ["more/c", "more/d", "test/e", "prompt-wav/a", "wav/a"])
+    (folder / "lab").mkdir()
+    (folder / "wav/a.lab").rename(folder / "lab/a.lab")
+    assert len(load_folder(folder).train) == 9
 
 
 def test_a_textgrid_is_preferred_to_the_transcript_beside_it(folder):
@@ -260,12 +263,11 @@ def test_labels_and_tier_can_be_chosen_and_are_cached_apart(folder, tmp_path):
         load_folder(folder, tier="words")
 
 
-@pytest.mark.filterwarnings("ignore:.*also in the training set")
 def test_the_digest_is_that_of_released_runs(folder):
-    for name in ("a/1", "a/2", "b/1"):
-        write_audio(folder / f"{name}.wav", samples=(np.arange(8000) % 50).astype(np.int16))
+    for period, name in enumerate(("a/1", "a/2", "b/1"), start=50):
+        write_audio(folder / f"{name}.wav", samples=(np.arange(8000) % period).astype(np.int16))
         write_text(folder / f"{name}.lab", festival())
-    assert load_folder(folder).digest == "64e5460fb96de33b"
+    assert load_folder(folder).digest == "dbcc6a003b1c9a44"
 
 
 def test_validation_holds_out_all_chapters_of_a_speaker(folder):
@@ -292,12 +294,13 @@ def test_a_flac_file_without_a_length_is_named(folder):
         load_folder(folder)
 
 
-@pytest.mark.filterwarnings("ignore:.*also in the training set")
 def test_features_are_neither_held_in_memory_nor_copied_to_workers(folder):
     write_audio(folder / ".long.wav", samples=np.tile(sound(), 4))
     for number in range(40):
         write_text(folder / f"{number}.lab", "#\n2 125 a\n")
         (folder / f"{number}.wav").symlink_to(".long.wav")
+    write_corpus(folder, ["test/a"])
+    write_text(folder / "test/a.lab", "#\n0.5 125 a\n")
     read_features(folder / "0.wav")
     tracemalloc.start()
     try:
@@ -327,21 +330,8 @@ def test_the_russian_festival_voice_is_read():
     assert (nearest == task.test.labels[is_labeled]).float().mean() > 0.35
 
 
-@pytest.mark.parametrize(("phone", "encoding"), [("い", "shift_jis"), ("č", "cp1250"), ("ж", "cp1251")])
-def test_labels_in_an_old_encoding_are_not_garbled_silently(folder, phone, encoding):
-    for path in write_corpus(folder, ["u1", "u2"]).glob("*.lab"):
-        path.write_text(columns(10**7).replace("a", phone), encoding=encoding)
-    for _ in ("computed", "cached"):
-        with pytest.warns(UserWarning, match=r"any other encoding \(save them as UTF-8\): 2"):
-            load_folder(folder)
-
-
-@pytest.mark.parametrize(("phone", "encoding"), [("あー", "shift_jis"), ("あ", "shift_jis"), ("儬", "gbk")])
-def test_labels_that_a_wrong_encoding_would_cut_short_are_refused(folder, phone, encoding):
-    assert b"\xa0" in phone.encode(encoding)
-    for path in write_corpus(folder, ["u1", "u2"]).glob("*.lab"):
-        path.write_text(columns(10**7).replace("a", phone), encoding=encoding)
-    with pytest.raises(
-        ValueError, match=r"\.lab seems to be in an encoding such as Shift-JIS or GBK\. Save it as UTF-8"
-    ):
+@pytest.mark.parametrize(("phone", "encoding"), [("あ", "shift_jis"), ("č", "cp1250"), ("ж", "cp1251")])
+def test_labels_in_a_legacy_encoding_are_refused(folder, phone, encoding):
+    (write_corpus(folder, "ab") / "b.lab").write_text(columns(10**7).replace("a", phone), encoding=encoding)
+    with pytest.raises(ValueError, match=r"b\.lab is not UTF-8 text.*iconv"):
         load_folder(folder)

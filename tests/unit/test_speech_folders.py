@@ -27,7 +27,7 @@ def held_out(folder, names, test=()):
     """Return the folders and files of the test and validation sets."""
     write(folder, [f"{name}.{suffix}" for name in names.split() for suffix in ("wav", "lab")])
     recordings = find_recordings(folder)
-    members = split_recordings(folder, recordings, test).members
+    members, _ = split_recordings(folder, recordings, test)
     places = [recording.place for recording in recordings]
     found = (outermost((member.place for member in members.get(split, ())), places) for split in ("test", "validation"))
     return " | ".join(" ".join(names) for names in found if names)
@@ -53,15 +53,19 @@ def test_a_parallel_folder_of_labels_is_found(tmp_path, audio, labels):
 
 def test_transcripts_are_no_labels_and_recordings_without_labels_are_counted(tmp_path):
     write(tmp_path, ["corpus/a.wav", "corpus/a.lab", "corpus/b.wav", "corpus/b.lab", "aligned/a.TextGrid"])
+    with pytest.raises(ValueError, match=r"recordings without labels: 1 \('corpus/b.wav'\). At most 5% of the 2"):
+        pairs(tmp_path)
+    write(tmp_path, [name for number in range(18) for name in (f"corpus/{number}.wav", f"aligned/{number}.TextGrid")])
     with pytest.warns(UserWarning, match=r"skipping recordings without labels: 1 \('corpus/b.wav'\)"):
-        assert pairs(tmp_path) == {"corpus/a.wav": "aligned/a.TextGrid"}
+        found = pairs(tmp_path)
+    assert (len(found), found["corpus/a.wav"]) == (19, "aligned/a.TextGrid")
 
 
 @pytest.mark.parametrize(("audio", "labels"), [("wav", "lab"), ("clips", "grids")])
 def test_a_recording_never_gets_the_labels_of_another_speaker(tmp_path, audio, labels):
     write(tmp_path, [f"{audio}/{name}/u.wav" for name in "abc"] + [f"{labels}/{name}/u.phn" for name in "ad"])
-    with pytest.warns(UserWarning, match="without labels: 2|label files without a WAV"):
-        assert pairs(tmp_path) == {f"{audio}/a/u.wav": f"{labels}/a/u.phn"}
+    with pytest.raises(ValueError, match=f"without labels: 2 .'{audio}/b/u.wav', '{audio}/c/u.wav'"):
+        pairs(tmp_path)
 
 
 def test_two_folders_of_labels_need_the_option(tmp_path):
@@ -78,7 +82,7 @@ def test_two_folders_of_labels_need_the_option(tmp_path):
     [
         (["a.wav", "a.txt"], r"a\.wav has no label file, .* --data\.labels"),
         (["a.wav", "a_aligned.lab"], r"The names of the label files, such as a_aligned\.lab, differ"),
-        (["a.ogg", "a.lab"], r"a\.ogg is in the format \.ogg"),
+        (["a.ogg", "a.lab", "b.wav", "b.lab"], r"unsupported format: 1 \('a\.ogg'\)"),
         (["anna/u.wav", "ben/u.wav", "grids/u.phn"], "could belong to anna/u.wav or ben/u.wav"),
     ],
 )
@@ -118,13 +122,12 @@ def test_folders_speakers_or_utterances_decide_the_split(tmp_path, names, expect
         ("anna/1 core_test/1 zoe/1", "core_test"),
         ("test_1 train_1 train_2", "test_1.wav"),
         ("train/1 train/test/1 test/1", "train/test"),
-        ("other/1 train/1", "other"),
-        ("test-clean/1 train-clean/1 train-other/1", "train-other"),
+        ("doc/1 test/1 train/1", "doc"),
         ("anna/happy/1 ben/angry/1 ben/sad/1", "ben"),
     ],
 )
 def test_a_doubtful_split_names_the_option(tmp_path, names, doubt):
-    with pytest.warns(UserWarning, match=rf"--data\.test.*'{doubt}'"):
+    with pytest.raises(ValueError, match=rf"[ ']{doubt}[ '].*--data\.test"):
         held_out(tmp_path, names)
 
 
@@ -144,11 +147,13 @@ def test_the_test_set_can_be_chosen(tmp_path, names, test, expected):
 
 
 def test_other_test_folders_are_not_trained_on(tmp_path):
-    with pytest.warns(UserWarning, match=r"skipping test data .* \('test-clean'\)"):
+    with pytest.warns(UserWarning, match=r"test data that was not chosen: 1 \('test-clean'\)"):
         assert held_out(tmp_path, "test-clean/1 test-other/1 train/1", ["test-other"]) == "test-other"
 
 
-@pytest.mark.parametrize(("test", "message"), [("eve", "matches no data .* such as a, b"), ("*", "leaves no training")])
+@pytest.mark.parametrize(
+    ("test", "message"), [("eve", "matches no text or labeled recording .* such as a, b"), ("*", "leaves no training")]
+)
 def test_a_wrong_test_set_is_refused(tmp_path, test, message):
     with pytest.raises(ValueError, match=message):
         held_out(tmp_path, "a/1 b/1", [test])
@@ -158,20 +163,15 @@ def test_a_test_recording_may_be_named_without_its_suffix(tmp_path):
     assert held_out(tmp_path, "a/a_1 a/a_2 b/b_1 b/b_2", ["*_1"]) == "a/a_1.wav b/b_1.wav"
 
 
-@pytest.mark.filterwarnings("ignore:.*skipping recordings without labels")
-def test_a_test_folder_without_labels_is_told_from_a_missing_one(tmp_path):
-    with pytest.raises(ValueError, match="exists in .*, but has no labeled recordings"):
-        held_out(write(tmp_path, ["eve/1.wav"]), "a/1 b/1", ["eve"])
-
-
 def test_a_namesake_of_the_test_set_is_not_trained_on_silently(tmp_path):
-    with pytest.warns(UserWarning, match=r"same name as the test set .* \('extra/anna'\)"):
-        assert held_out(tmp_path, "anna/1 ben/1 extra/anna/1", ["anna"]) == "anna"
+    with pytest.raises(ValueError, match="extra/anna has the name of the test set"):
+        held_out(tmp_path, "anna/1 ben/1 extra/anna/1", ["anna"])
+    assert held_out(tmp_path, "", ["./anna"]) == "anna"
     assert held_out(tmp_path, "", ["anna", "extra/anna"]) == "anna extra"
 
 
 def test_a_comma_in_the_name_of_the_test_set_is_explained(tmp_path):
-    with pytest.raises(ValueError, match=r"To choose 'Doe,Jo', write 'Doe\?Jo'"):
+    with pytest.raises(ValueError, match=r"write \? for a comma"):
         held_out(tmp_path, "Doe,Jo/1 ben/1", ["Doe", "Jo"])
 
 

@@ -154,7 +154,7 @@ def test_a_damaged_compressed_file_is_refused_by_name(folder: Path, damage: str)
         "bad checksum": data[:-8] + bytes(4) + data[-4:],
     }[damage]
     pack(folder, FILES[0], damaged)
-    with pytest.raises(ValueError, match=rf"{FILES[0]}\.gz is damaged"):
+    with pytest.raises(ValueError, match=rf"{FILES[0]}\.gz (is damaged|cannot be read)"):
         load("fashion_mnist", str(folder))
 
 

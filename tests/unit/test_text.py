@@ -14,7 +14,6 @@ from hypothesis import given, strategies as st
 
 from hvd_gossip.tasks import load
 from hvd_gossip.tasks.text import END, PERPLEXITY, UNKNOWN, cross_entropy, encode, split_sequences, vocabulary
-from hvd_gossip.tasks.text_encodings import examine
 
 wikitext = importlib.import_module("hvd_gossip.tasks.wikitext2")
 
@@ -82,7 +81,7 @@ def test_files_that_are_missing_or_no_text_are_named(tmp_path: Path) -> None:
         load("wikitext2")
     written(tmp_path)
     (tmp_path / "wiki.test.tokens").write_bytes(b"a\ncafe\0")
-    with pytest.raises(ValueError, match=r"wiki\.test\.tokens, line 2 is binary data"):
+    with pytest.raises(ValueError, match=r"wiki\.test\.tokens is not UTF-8 text"):
         load("wikitext2", str(tmp_path))
     (tmp_path / "wiki.test.tokens").write_text("a b")
     with pytest.raises(ValueError, match="contains 3 words, but needs more than 35"):
@@ -99,11 +98,11 @@ def test_words_do_not_depend_on_encoding_or_pieces(tmp_path, monkeypatch, encodi
     (tmp_path / "text").write_bytes(text.encode(encoding))
     for length in range(4, 12):
         monkeypatch.setattr(wikitext, "PIECE_LENGTH", length)
-        words = [word for piece in wikitext.read_words(examine(tmp_path / "text")) for word in piece]
+        words = [word for piece in wikitext.read_words(tmp_path / "text") for word in piece]
         assert words == [word for line in text.splitlines() for word in (*line.split(), END)]
     monkeypatch.setattr(wikitext, "PIECE_LENGTH", 3)
     with pytest.raises(ValueError, match="line 1 has a word longer than the limit of 3"):
-        list(wikitext.read_words(examine(tmp_path / "text")))
+        list(wikitext.read_words(tmp_path / "text"))
 
 
 @pytest.mark.parametrize("place", [".", "wikitext-2-raw", "wikitext-103", "WikiText2/wikitext-2"])
@@ -115,15 +114,14 @@ def test_raw_files_and_unpacked_folders_are_found(tmp_path: Path, place: str) ->
     assert torch.equal(load("wikitext2", str(tmp_path)).train.words, expected)
 
 
-def test_compressed_and_windows_files_give_the_same_words(tmp_path: Path) -> None:
+def test_compressed_files_give_the_same_words(tmp_path: Path) -> None:
     path = written(tmp_path) / "wiki.train.tokens"
     text = "a café b c\n" * 50
     path.write_text(text, "utf-8")
     expected = load("wikitext2", str(tmp_path))
     path.unlink()
-    path.with_name("wiki.train.tokens.gz").write_bytes(gzip.compress(text.encode("cp1252")))
-    with pytest.warns(UserWarning, match="read as Windows-1252"):
-        assert load("wikitext2", str(tmp_path)).digest == expected.digest
+    path.with_name("wiki.train.tokens.gz").write_bytes(gzip.compress(text.encode()))
+    assert load("wikitext2", str(tmp_path)).digest == expected.digest
 
 
 def test_of_two_corpora_none_is_guessed(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from hvd_gossip.tasks.fingerprints import Fingerprint, fingerprint, is_same_data
 from hvd_gossip.tasks.source_files import SourceDigests, changed_files
 from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.run_folder import ABOUT, read_about, write_about
+from hvd_gossip.utils.terminal import shell_path
 
 __all__ = [
     "Checksums",
@@ -142,7 +143,7 @@ def check_finished(folder: Path, task: Task, extension: Mapping[str, str] | None
     stored = read_checksums(folder)
     if changed := changed_parts(stored, take_checksums(task, extension, stored)):
         has_model = complete_checkpoints(folder / "checkpoints")
-        advice = f" To start from its model, add --init_from {folder}." if has_model else ""
+        advice = f" To start from its model, add --init_from {shell_path(folder)}." if has_model else ""
         raise ValueError(
             f"{folder} is finished, but {have_changed(changed)} since it was trained, so its results are out of date. "
             f"Choose another folder with --run.{advice}"

@@ -12,6 +12,7 @@ from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.checksums import changed_code, changed_data, have_changed, read_checksums, take_checksums
 from hvd_gossip.train.records.run_folder import ABOUT, has_begun, read_about
 from hvd_gossip.utils.files import write
+from hvd_gossip.utils.terminal import shell_path
 
 __all__ = ["DATA", "check_same_data", "describe_data", "edited_files", "record_data"]
 
@@ -64,7 +65,7 @@ def record_data(folder: Path, task: Task) -> None:
         if samples not in (None, len(task.train)) and complete_checkpoints(folder / "checkpoints"):
             raise ValueError(
                 f"{folder}: the data has changed from {samples} to {len(task.train)} training samples. "
-                f"Choose another folder with --run. To start from its model, add --init_from {folder}."
+                f"Choose another folder with --run. To start from its model, add --init_from {shell_path(folder)}."
             )
         # The record has to describe the data that the run began with.
         if (folder / DATA).exists() or has_other_digest:
@@ -90,7 +91,7 @@ def edited_files(folder: Path, files: Mapping[str, str] | None, entry: str = "ta
 
 
 def stored_test_set(folder: Path) -> object:
-    """Return the test set in data.json, or None if the run is from a release that did not write this file."""
+    """Return the test set in data.json, or None if the run has no such file."""
     path = folder / DATA
     try:
         return json.loads(path.read_bytes())["test"] if path.exists() else None

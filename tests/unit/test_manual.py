@@ -17,31 +17,32 @@ from hvd_gossip.tasks import TASKS
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-API = {
-    "torch": "torch",
-    "ddp": "ddp",
-    "graphs": "graphs",
-    "algorithms": "algorithms",
-    "compression": "compression",
-    "sim": "simulator",
-    "tasks": "tasks",
-    "models": "tasks",
-}
-"""The API page of each public module."""
+API = DOCS / "api"
 TABLES = {"graphs": GRAPHS, "algorithms": ALGORITHMS, "api/compression": COMPRESSORS, "tasks": TASKS}
 """The page that names all entries of a table."""
 
 
-def documented(page: str) -> set[str]:
-    """Return the names that the directives of an API page describe."""
-    lines = re.findall(r"^(?:\.\. (?:auto|py:data)\w*::| {4}:members:| {13}(?=\w+$)).*$", page, re.MULTILINE)
-    return set(re.findall(r"\w+", " ".join(lines)))
+def documented() -> set[str]:
+    """Return the names that the API reference describes or mentions."""
+    text = "".join(path.read_text() for path in API.glob("*.rst"))
+    entries = re.findall(r"^(?:\.\. (?:auto|py:data)\w*::| {4}:members:| {13}(?=\w+$)).*$|``\w+``", text, re.MULTILINE)
+    return set(re.findall(r"\w+", " ".join(entries)))
 
 
-@pytest.mark.parametrize("module", API)
-def test_every_public_name_is_on_an_api_page(module: str) -> None:
-    public = set(importlib.import_module(f"hvd_gossip.{module}").__all__)
-    assert public - documented((DOCS / f"api/{API[module]}.rst").read_text()) == set()
+def test_every_name_that_the_manual_or_an_example_uses_is_in_the_api_reference() -> None:
+    paths = [*DOCS.glob("*.rst"), *(ROOT / "mpi_scripts/examples").glob("*.py")]
+    text = "".join(path.read_text() for path in paths)
+    used = set(re.findall(r"\b(?:hvd|graphs)\.(?:elastic\.)?(\w+)", text))
+    used |= set(re.findall(r"\w+", " ".join(re.findall(r"from hvd_gossip[\w.]* import ([\w, ]+)", text))))
+    modules = ("torch", "torch.elastic", "ddp", "graphs", "algorithms", "compression", "sim", "tasks", "models")
+    public = {name for module in modules for name in importlib.import_module(f"hvd_gossip.{module}").__all__}
+    assert {"init", "ring", "Task", "ElasticSampler"} <= used & public
+    assert ((used & public) | GRAPHS.keys()) - documented() == set()
+
+
+def test_the_api_reference_names_the_members_that_it_shows() -> None:
+    """A bare option would publish every inner method of a class."""
+    assert [path.name for path in API.glob("*.rst") if ":members:\n" in path.read_text()] == []
 
 
 def test_every_algorithm_has_its_equation_on_the_api_page() -> None:

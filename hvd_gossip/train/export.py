@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import shutil
 import warnings
 from functools import cache
 from pathlib import Path
@@ -29,10 +28,11 @@ from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints
 from hvd_gossip.train.records.data_record import check_same_data, edited_files
 from hvd_gossip.train.records.entries import merged_entries
-from hvd_gossip.train.records.merged import MERGED, describe_score, is_current, portable_state, write_merged
+from hvd_gossip.train.records.merged import MERGED, describe_score, is_current, portable_state, read_score, write_merged
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.model_state import Snapshot, apply
 from hvd_gossip.utils.saved_state import decode_changes
+from hvd_gossip.utils.terminal import printable
 
 __all__ = ["export"]
 
@@ -69,10 +69,10 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
             advice = " To get both, pass a copy of the old task file with --task."
             raise ValueError(f"{', '.join(edited)} has changed since the run was trained.")
         state, record, score = evaluate(config, load_task(), mean, position)
-        print(score)
+        print(printable(score))
     except ValueError as error:
         if is_finished and is_current(run / MERGED, position.epoch):
-            print(f"using the model that the run has saved: {error}")
+            print(printable(f"using the model that the run has saved: {error}"))
             return copy_kept_model(run, out)
         warnings.warn(
             "The model is exported without a score, and with averaged instead of recomputed BatchNorm statistics: "
@@ -82,8 +82,8 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
         state = portable_state(mean.model)
     path = out or run / (MERGED if is_finished else f"merged_{position.folder}.pt")
     if not is_finished:
-        print(f"{run} is not finished: this is its model after {position.describe(config.epochs or 0)}")
-    print(write_merged(path, state, record))
+        print(printable(f"{run} is not finished: this is its model after {position.describe(config.epochs or 0)}"))
+    print(printable(write_merged(path, state, record)))
     return path
 
 
@@ -92,12 +92,9 @@ def copy_kept_model(run: Path, out: Path | None) -> Path:
     if not (kept := run / MERGED).exists():
         raise ValueError(f"{run} has neither a checkpoint nor {MERGED}. Resume it, or train again and keep either.")
     if out is None or out.resolve() == kept.resolve():
-        print(f"model: {kept}")
+        print(printable(f"model: {kept}"))
         return kept
-    if out.exists():
-        raise ValueError(f"{out} exists. Remove it, or choose another file with --out.")
-    shutil.copyfile(kept, out)
-    print(f"model: {out} (a copy of {kept})")
+    print(printable(f"{write_merged(out, kept, read_score(kept))} (a copy of {kept})"))
     return out
 
 

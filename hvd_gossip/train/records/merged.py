@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import shutil
 from collections import OrderedDict
 from collections.abc import Mapping
 from itertools import count
@@ -18,7 +19,7 @@ from hvd_gossip.train.records.entries import describe_others, loss_name
 from hvd_gossip.train.records.log import describe_sample, finite
 from hvd_gossip.utils.files import replace, write
 
-__all__ = ["MERGED", "describe_score", "is_current", "portable_state", "write_merged"]
+__all__ = ["MERGED", "describe_score", "is_current", "portable_state", "read_score", "write_merged"]
 
 MERGED = "merged.pt"
 
@@ -39,28 +40,49 @@ def portable_state(state: Mapping[str, Any]) -> dict[str, Any]:
     return result
 
 
-def is_current(path: Path, epoch: int) -> bool:
-    """Return whether a file holds the scored model of this epoch. Up to 0.5.0, it had no epoch and could be wrong."""
+def read_score(path: Path) -> dict[str, Any]:
+    """Return the record beside a model, or nothing if that file is missing or holds something else."""
     try:
         record = json.loads(path.with_suffix(".json").read_bytes())
-        return path.exists() and record["epoch"] == epoch and "metric" in record
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return False
+        # A model that could not be evaluated has only its epoch.
+        return record if record.keys() == {"epoch"} or record["metric"] in record else {}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return {}
 
 
-def write_merged(path: Path, state: Mapping[str, Any], record: Mapping[str, Any]) -> str:
-    """Write a model, and its record beside it. Return the line that says where it is, and where an older one went."""
-    places = (path, path.with_suffix(".json"))
+def is_current(path: Path, epoch: int) -> bool:
+    """Return whether a file holds the scored model of this epoch."""
+    record = read_score(path)
+    return path.exists() and record.get("epoch") == epoch and "metric" in record
+
+
+def write_merged(path: Path, model: Mapping[str, Any] | Path, record: Mapping[str, Any]) -> str:
+    """Write a `state_dict` or copy its file, with its record beside it. Return the line that says where all went.
+
+    An older model and its record are renamed. A JSON file of that name that is no such record stays as it is.
+    """
+    score = path.with_suffix(".json")
+    is_foreign = score.exists() and path.name != MERGED and not read_score(path)
+    places = [path] if is_foreign else [path, score]
     numbered = ([old.with_stem(f"{old.stem}.{number}") for old in places] for number in count(1))
     backups = next(new for new in numbered if not any(map(Path.exists, new)))
     renamed = {old: new for old, new in zip(places, backups, strict=True) if old.exists()}
-    moved = "".join(f"; the previous {old.name} is now {new.name}" for old, new in renamed.items())
+    notes = "".join(f"; the previous {old.name} is now {new.name}" for old, new in renamed.items())
     with replace(path) as file:
-        torch.save(state, file)
+        if isinstance(model, Path):
+            with model.open("rb") as source:
+                shutil.copyfileobj(source, file)
+        else:
+            torch.save(model, file)
+        # A full disk has to show before anything is renamed.
+        file.flush()
         for old, new in renamed.items():
             old.rename(new)
-    write(places[1], (json.dumps(finite(dict(record)), indent=1) + "\n").encode())
-    return f"model: {path}{moved}"
+    if is_foreign:
+        notes += f"; its score is not saved, because {score.name} holds something else"
+    elif record:
+        write(score, (json.dumps(finite(dict(record)), indent=1) + "\n").encode())
+    return f"model: {path}{notes}"
 
 
 def describe_score(record: Mapping[str, Any], metric: Metric) -> str:

@@ -19,7 +19,6 @@ from hvd_gossip.dbench.launch import (
     prepare_simulations,
     simulation_arguments,
 )
-from hvd_gossip.dbench.resources import check_got_gpus
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
 from hvd_gossip.tasks.source_files import source_digests
 from hvd_gossip.tasks.user_task import check_file
@@ -27,6 +26,7 @@ from hvd_gossip.train import extension, setup
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.checksums import (
     Checksums,
     changed_data,
@@ -35,6 +35,7 @@ from hvd_gossip.train.records.checksums import (
     take_checksums,
 )
 from hvd_gossip.train.records.data_record import edited_files
+from hvd_gossip.train.records.merged import MERGED
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.terminal import duration
@@ -73,7 +74,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
         The runs that failed.
 
     Raises:
-        ValueError: data or GPUs are missing, or the folder is in use by another job or holds another experiment.
+        ValueError: data is missing, or the folder is in use by another job or holds another experiment.
     """
     folder = Path(experiment.folder).expanduser()
     if is_simulated(experiment):
@@ -186,7 +187,7 @@ def dry_run(experiment: Experiment) -> None:
         ValueError: the folder holds another experiment, or its code or data has changed since its first runs.
     """
     experiment_file.check_folder(experiment, Path(experiment.folder).expanduser())
-    unfinished = [spec for spec in tuning.current_specs(experiment) if not is_finished(spec.folder)]
+    unfinished = [spec for spec in tuning.current_specs(experiment) if not is_complete(spec.folder)]
     if begun_runs(experiment):
         check_inputs(experiment)
     for spec in unfinished:
@@ -229,7 +230,7 @@ def lock(experiment: Experiment, folder: Path) -> IO[str]:
 
 def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress) -> list[RunSpec]:
     """Run those of the given runs that are unfinished, and return those that failed."""
-    unfinished = [spec for spec in specs if not is_finished(spec.folder)]
+    unfinished = [spec for spec in specs if not is_complete(spec.folder)]
     finished = len(specs) - len(unfinished)
     failed = []
     if finished:
@@ -245,8 +246,7 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
             work = to_do.pop(spec.name)
             if has_diverged(spec.folder):
                 result = f"DIVERGED, see {log_path(spec)}"
-            elif status != 0 or not is_finished(spec.folder):
-                check_got_gpus(experiment, spec, log_path(spec), is_first=index == 1)
+            elif status != 0 or not is_complete(spec.folder):
                 failed.append(spec)
                 result = f"FAILED with status {status}, see {log_path(spec)}"
             else:
@@ -261,6 +261,14 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
                 text += f", {duration(estimate.total_seconds(left, jobs))} left"
             progress(text)
     return failed
+
+
+def is_complete(folder: Path) -> bool:
+    """Return whether a run has ended, and was not stopped between its last checkpoint and its merged model."""
+    if not is_finished(folder):
+        return False
+    merges = run_folder.read_config(folder / run_folder.CONFIG)["merge"] is not False and not has_diverged(folder)
+    return not merges or (folder / MERGED).exists() or not complete_checkpoints(folder / "checkpoints")
 
 
 def work_left(experiment: Experiment, spec: RunSpec) -> float:

@@ -11,7 +11,6 @@ import yaml
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import experiment_file, papers
 from hvd_gossip.dbench.experiment import run_specs
-from hvd_gossip.train.backends import device
 from hvd_gossip.train.recipe import scale
 
 
@@ -118,44 +117,6 @@ def test_only_the_resources_of_launch_may_change_once_a_run_has_started():
     experiment_file.check_folder(experiment, folder)
     experiment_file.save(experiment, folder)
     assert experiment_file.read_copy(folder).launch == values["launch"]
-
-
-def write_failing_experiment(output):
-    """Write an experiment on GPUs whose launcher prints a text and fails."""
-    Path("output").write_text(f"{output}\n")
-    Path("launcher.sh").write_text("cat output; exit 2")
-    launch = "sh launcher.sh {n} --device cuda {options}"
-    values = {"folder": "runs", "implementations": {"ring": {"graph": "ring"}}, "scales": [2, 4], "launch": launch}
-    Path("gpus.yaml").write_text(yaml.safe_dump(values | {"seeds": [1, 2]}))
-
-
-@pytest.mark.parametrize(
-    "fail",
-    [
-        lambda: device.choose("cuda", 0, 1),
-        lambda: device.device_index(2, 2, 4),
-        lambda: device.check_not_shared("cuda", 2),
-    ],
-)
-def test_an_experiment_stops_at_the_first_run_without_gpus(fail, monkeypatch, capsys):
-    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    with pytest.raises(ValueError, match="(?i)cuda") as error:
-        fail()
-    write_failing_experiment(f"hvd-gossip: error: {error.value}")
-    line = refusal(capsys, "gpus.yaml")
-    assert "Run ring-n2-s1 did not get a GPU for each rank" in line
-    assert 'launch: "hvd-gossip simulate -n {n} {options}"' in line
-    assert len(list(Path("runs").glob("*.log"))) == 1
-
-
-def test_an_experiment_stops_if_the_launcher_refuses_its_smallest_scale(capsys):
-    write_failing_experiment("srun: error: Invalid generic resource (gres) specification")
-    assert "The launcher could not start run ring-n2-s1 on GPUs" in refusal(capsys, "gpus.yaml")
-    # Other errors concern only their own run, whatever an earlier attempt has left in the log.
-    write_failing_experiment("hvd-gossip: error: Horovod is not installed.")
-    with pytest.raises(SystemExit, match="1"):
-        main(["dbench", "gpus.yaml"])
-    assert "4 runs failed" in capsys.readouterr().err
 
 
 def test_a_folder_of_another_version_of_an_experiment_is_resumed_by_its_copy():

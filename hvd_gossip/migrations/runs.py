@@ -5,6 +5,7 @@ Migrations work on what has been read: opening a folder changes none of its file
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -177,6 +178,17 @@ def unchanged(values: Values) -> Values:
     return values
 
 
+def state_after_3(state: Values) -> Values:
+    """Format 3 may lack the optimizer's layout and the first loss, and has fewer counts of an epoch that is under way.
+
+    The layout then has no class and no groups to compare, and the optimizers of a simulation count as stacked.
+    """
+    current = state["current"]
+    if steps := current.get("step"):
+        current = {**current, "steps_taken": steps, "traffic": {**current["traffic"], "inter_node_bytes": math.nan}}
+    return {"optimizer_layout": [[], [], True], "first_loss": None, **state, "current": current}
+
+
 class Migration(NamedTuple):
     """What makes the manifest of a checkpoint, and the state of each process, those of the next format."""
 
@@ -184,7 +196,11 @@ class Migration(NamedTuple):
     state: Callable[[Values], Values]
 
 
-MIGRATIONS = (Migration(manifest_after_1, state_after_1), Migration(unchanged, unchanged))
+MIGRATIONS = (
+    Migration(manifest_after_1, state_after_1),
+    Migration(unchanged, unchanged),
+    Migration(unchanged, state_after_3),
+)
 """From format 1 to format 2, and so on."""
 
 

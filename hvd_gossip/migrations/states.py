@@ -40,7 +40,7 @@ def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
 
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of simulated exchanges with today's keys. Those without "saved_bytes" could not compress."""
-    return {"saved_bytes": 0, **state}
+    return {"saved_bytes": 0, "_inter_node_bytes": 0, **state}
 
 
 def unstack_optimizers(saved: list[dict[str, Any]], n: int, dimensions: list[int]) -> list[dict[str, Any]]:

@@ -193,6 +193,7 @@ class Exchanges:
         self._compression = compression
         self._message_bytes = sum(sent_bytes(buffer[0], compression) for buffer in buffers)
         self._saved_bytes = 0  # by compression, of all learners
+        self._inter_node_bytes = 0  # of all learners
         self._sent, self._held_since, self._momentum = 0, [0] * n, momentum
         self._waiting: list[list[int]] = [[] for _ in range(n)]  # by learner, the agents that wait for its release
         self._ready: deque[int] = deque()
@@ -275,14 +276,14 @@ class Exchanges:
             self._queue.schedule(first, ("offer", rank, own, is_requested))
         if not self._end_transfer():
             return False
-        self._saved_bytes += self._nbytes - self._message_bytes
+        self._count_message()
         self._add(own, self._offers.pop(own))
         return True
 
     def answer(self, rank: int) -> bool:
         own, now = self._acting, self._queue.now
         if own not in self._is_over:
-            self._saved_bytes += self._nbytes - self._message_bytes
+            self._count_message()
             self._offers[rank] = self._move_towards(own, self._offers[rank], self._compression)
             arrival = self._links.send(now, own, rank, self._message_bytes, after=self._last_bytes.pop(rank))
             self._begin_transfer(arrival.last, rank, own)
@@ -322,10 +323,15 @@ class Exchanges:
         self.changes[rank] += 1
         self._count_sent(self._sent + 1)
 
+    def _count_message(self) -> None:
+        self._saved_bytes += self._nbytes - self._message_bytes
+        self._inter_node_bytes += self._message_bytes
+
     def _count_sent(self, total: int) -> None:
         """Set how many copies of x all learners have sent, one for each change."""
         n, self._sent = len(self.agents), total
         self._traffic.bytes = (total * self._nbytes - self._saved_bytes) // n
+        self._traffic.inter_node_bytes = self._inter_node_bytes // n
         self._traffic.neighbors = total // n
         self._traffic.messages = total * len(self._buffers) // n
 
@@ -362,5 +368,5 @@ def as_sent(vector: Tensor, compression: torch.dtype | None) -> Tensor:
     return from_sent(to_sent(vector, compression), vector.dtype)
 
 
-SAVED = ("is_held", "changes", "_held_since", "_waiting", "_is_over", "_offers", "_last_bytes")
+SAVED = ("is_held", "changes", "_held_since", "_waiting", "_is_over", "_offers", "_last_bytes", "_inter_node_bytes")
 """Attributes of `Exchanges` that are plain values."""

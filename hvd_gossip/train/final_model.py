@@ -8,12 +8,25 @@ from typing import Any
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.process_group import from_first
+from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.train.records import log
+from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.entries import merged_entries
 from hvd_gossip.train.records.merged import MERGED, describe_score, write_merged
+from hvd_gossip.utils.terminal import printable, shell_path
 
-__all__ = ["write_final_model"]
+__all__ = ["show_kept_model", "write_final_model"]
+
+
+def show_kept_model(group: ProcessGroup, config: TrainConfig) -> None:
+    """Print where the model of a run that had ended before is."""
+    folder = Path(config.run or "")
+    if group.rank:
+        return
+    if (folder / MERGED).exists():
+        print(printable(f"model: {folder / MERGED}"), flush=True)
+    elif config.merge is not False and complete_checkpoints(folder / "checkpoints"):
+        print(f"model: not written; use hvd-gossip export {shell_path(folder)}", flush=True)
 
 
 def write_final_model(backend: Backend, config: TrainConfig, check: StopCheck) -> dict[str, Any]:
@@ -34,8 +47,8 @@ def write_final_model(backend: Backend, config: TrainConfig, check: StopCheck) -
         if state:
             place = write_merged(folder / MERGED, state, record)
             if config.progress != "none":
-                print(describe_score(record, metric))
-            print(place, flush=True)
+                print(printable(describe_score(record, metric)))
+            print(printable(place), flush=True)
         return bool(state)
 
     is_saved = False

@@ -64,7 +64,7 @@ class MuonWithAdamW(optim.Optimizer):
 
     def orthogonalizes(self, parameter: Tensor) -> bool:
         """Return whether Muon updates a parameter."""
-        # A stored state decides, so that runs of releases that divided the parameters differently continue unchanged.
+        # A stored state decides, so that a resumed run keeps its division of the parameters.
         if state := self.state.get(parameter):
             return "momentum_buffer" in state
         # A learned position or class token has the shape [1, ...].

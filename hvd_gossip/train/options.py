@@ -195,8 +195,8 @@ class TrainConfig:
     """Whether to allow resuming with a different number of ranks. Training continues from the mean of all replicas in
     the folder RUN-part2, then RUN-part3, and so on."""
     checkpoint_every: str | None = None
-    """Checkpoint interval within an epoch, in steps (500) or minutes (10min) (default: only at the ends of epochs,
-    and when a signal stops the run)."""
+    """Checkpoint interval within an epoch, in steps (500) or minutes (10min) since the last checkpoint (default: 10
+    minutes, or checkpoint_gap if that is longer)."""
     merge: bool | None = None
     """Whether to average all replicas at the end, recompute BatchNorm statistics on the training data, and write
     merged.pt and merged.json to the run folder. With true, the replicas are also scored if evaluate is averaged

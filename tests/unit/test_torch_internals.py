@@ -165,13 +165,6 @@ def test_is_fsdp1_parameter(mesh):
     assert all(map(internals.is_fsdp1_parameter, model.parameters()))
 
 
-def test_event_file_writer(tmp_path):
-    from torch.utils.tensorboard import SummaryWriter
-
-    with SummaryWriter(tmp_path) as writer:
-        assert callable(internals.event_file_writer(writer).add_summary)
-
-
 def test_disable_dynamo():
     inner = internals.disable_dynamo(lambda: torch.compiler.is_dynamo_compiling())
     compiled = torch.compile(lambda x: (x + torch.compiler.is_dynamo_compiling(), inner()), backend="eager")

@@ -117,6 +117,7 @@ class Backend(ABC):
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
         self._shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
         self._evaluator = Evaluator(self._setup, self.loader, self._shards, self.computation, device)
+        self._epoch_replicas = self._shards.size
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
         self._epoch = 0
         self._losses = StepLosses()
@@ -224,6 +225,11 @@ class Backend(ABC):
         return self.group.size * self._rows
 
     @property
+    @abstractmethod
+    def nodes(self) -> list[int]:
+        """The node of each of these replicas."""
+
+    @property
     def _own(self) -> range:
         return range(self.group.rank * self._rows, (self.group.rank + 1) * self._rows)
 
@@ -234,7 +240,8 @@ class Backend(ABC):
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start the replicas' passes over their shards, or go on after so many steps of them."""
         self.model.train()
-        while self._shards.size != self.replicas:
+        while self._epoch_replicas != self.replicas:
+            self._epoch_replicas = self.replicas
             self._shards.divide(self.replicas, self._own)
             self._epoch_steps = self._count_steps()
         self._epoch = epoch
@@ -271,8 +278,12 @@ class Backend(ABC):
         """Return the largest of the numbers that processes have given, perhaps in an earlier step."""
         return self.group.maxima_of_last(values)
 
+    def wait_for_averages(self) -> None:  # noqa: B027
+        """Wait for the last step's average, so that its bytes and seconds are counted."""
+
     def finish_epoch(self) -> Request:
         """Wait for all replicas where they have their own pace; return what interrupts the epoch on all of them."""
+        self.wait_for_averages()
         return Request.NOTHING
 
     def mean_losses(self) -> list[float | None]:

@@ -140,6 +140,7 @@ class Evaluator:
     def of_ranks(self, model: nn.Module, ranks: World, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the averaged model in parts on all ranks, and with `each` also every rank's own replica."""
         size = ranks.size
+        self._shards.divide_among(size, ranks.rank)
         was_training = model.training
         with check.sharing_errors():
             inputs, sample, part = self._load(model, epoch, each, size, ranks.rank)

@@ -30,7 +30,7 @@ from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.optimizer_layout import layout_of
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
-from hvd_gossip.train.interruptions import Request, StopCheck
+from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.norms import NormRecorder, tensor_norms, total_norm
 from hvd_gossip.train.options import DataConfig
 from hvd_gossip.train.own_recipe import local_optimizer
@@ -212,10 +212,12 @@ class MPIBackend(Backend):
         self.optimizer.set_epoch(epoch)
         super().start_epoch(epoch, step)
 
-    def finish_epoch(self) -> Request:
-        """Wait for the last step's average, whose bytes and seconds belong to this epoch."""
+    def wait_for_averages(self) -> None:
         self.optimizer.gossip.engine.wait_for_averages()
-        return super().finish_epoch()
+
+    @property
+    def nodes(self) -> list[int]:
+        return self.group.nodes()
 
     def start_new_replicas(self, saved: int) -> bool:
         """Let ranks from number `saved` on start with the mean of the others; return whether the size is new."""
@@ -349,10 +351,15 @@ class MPIBackend(Backend):
         """Make this replica the mean of all, and yield its scores on the test set."""
         ranks = self.group
         self.model.eval()
-        with check.sharing_errors():
-            inputs = check.over(next(self._shards.all_inputs(epoch)))
-            # Of a tuple, `merge` takes the first item.
-            hvd.merge(self.model, zip(self._evaluator.seeded(inputs, ranks.rank, epoch)))
+        size = 0
+        # The shard of a rank that dies meanwhile would be missing from BatchNorm's statistics.
+        while size != ranks.size:
+            size = ranks.size
+            self._shards.divide_among(ranks.size, ranks.rank)
+            with check.sharing_errors():
+                inputs = check.over(next(self._shards.all_inputs(epoch)))
+                # Of a tuple, `merge` takes the first item.
+                hvd.merge(self.model, zip(self._evaluator.seeded(inputs, ranks.rank, epoch)))
         # The score has to be that of the saved model, which has the counters of rank 0.
         entries = self.model.state_dict().items()
         hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})

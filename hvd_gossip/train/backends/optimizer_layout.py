@@ -17,7 +17,7 @@ STATE_OPTIONS = ("amsgrad", "centered", "momentum")
 
 
 class OptimizerLayout(NamedTuple):
-    """The layout of an optimizer's state.
+    """The layout of an optimizer's state. What a checkpoint has not recorded is empty.
 
     Attributes:
         kind: the result of `kind_of`.
@@ -58,7 +58,7 @@ def check_same_layout(saved: OptimizerLayout, own: OptimizerLayout) -> None:
     Raises:
         ValueError: it would not.
     """
-    if saved.kind[0] != own.kind[0]:
+    if saved.kind and saved.kind[0] != own.kind[0]:
         raise ValueError(f"its optimizer was {saved.kind[0]}, but is now {own.kind[0]}")
-    if saved.groups != own.groups:
+    if saved.groups and saved.groups != own.groups:
         raise ValueError("its optimizer now has other parameter groups, or has them in another order")

@@ -78,6 +78,11 @@ class Shards:
         self._trained = [self._build(replica, self._take) for replica in own] if self._take else self.batches
         self.lengths = [len(batches) for batches in self._trained]
 
+    def divide_among(self, size: int, rank: int) -> None:
+        """After an epoch, let the shards of the living ranks cover the whole training set again."""
+        if size != self.size:
+            self.divide(size, range(rank, rank + 1))
+
     def _build(self, replica: int, take: Callable[[int], int] | None = None) -> Batches:
         return Batches(
             self._task, self._data, self.size, replica, self._seed, self._is_exact, take, self._epoch_samples

@@ -16,6 +16,7 @@ from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.resized import remaining_groups, resized
 from hvd_gossip.graphs.schedules import StaticSchedule
 from hvd_gossip.graphs.topologies.cayley import Circulant
+from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.base import IdentityMixer
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
@@ -100,11 +101,17 @@ class SimulatedBackend(Backend):
         self.sim.observers.append(self._observe_norms)
         self._loaded: list[Batch | None] = []
         has_clock = config.clock != ClockConfig() and not setup.algorithm.asynchronous
+        if isinstance(self.sim.mixer, FourBitMixer):
+            self.sim.mixer.place_on(tuple(self.nodes))
         self._clock = attach_clock(self.sim, config) if has_clock else None
 
     def describe_method(self) -> str:
         """Return the start-up line of the method."""
         return self._describe(self.sim.method, spans_nodes=True)
+
+    @property
+    def nodes(self) -> list[int]:
+        return [number // self._setup.config.clock.ranks_per_node for number in self._numbers]
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start all replicas' passes over their shards, or go on after so many steps of them."""
@@ -151,7 +158,7 @@ class SimulatedBackend(Backend):
         groups = remaining_groups(self._numbers, int(config.group_size or 1))
         graph = self._setup.schedule
         if self._setup.algorithm.chooses_groups:
-            graph = GroupCycle([number // config.clock.ranks_per_node for number in self._numbers])
+            graph = GroupCycle(self.nodes)
         else:
             graph = resized(graph, list(groups), check=self._setup.algorithm.prepare)
         compression = COMPRESSION_DTYPES.get(config.compression)

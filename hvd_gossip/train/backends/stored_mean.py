@@ -44,7 +44,7 @@ class StoredMean(NamedTuple):
     attributes: dict[str, Any]
     augmentation: list[Tensor]
     first_shapes: Shapes
-    optimizer_kind: list[str] | None
+    optimizer_kind: list[str]
 
 
 class Part(NamedTuple):
@@ -107,7 +107,7 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
     has_names = True
     for state in read_files(place):
         saved = state["replicas"]
-        layout = OptimizerLayout(*state["optimizer_layout"]) if "optimizer_layout" in state else None
+        layout = OptimizerLayout(*state["optimizer_layout"])
         if "model" in saved:
             part = part_of_rank(saved, place, layout)
         else:
@@ -121,8 +121,7 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
         attributes.append(part.attributes)
         augmentation += part.augmentation
     optimizer_state = by_parameter(moments) if has_names else None
-    kind = layout.kind if layout else None
-    return StoredMean(model.result(), optimizer_state, attributes[0], augmentation, part.first_shapes, kind)
+    return StoredMean(model.result(), optimizer_state, attributes[0], augmentation, part.first_shapes, layout.kind)
 
 
 def by_parameter(moments: Means) -> OptimizerState:
@@ -144,10 +143,10 @@ def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes, 
                 moments.add((name, key), row, is_averaged(key, row, torch.Size(shape)))
 
 
-def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout | None) -> Part:
+def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout) -> Part:
     """Return what a rank has saved."""
     parameters = saved.get("parameters") or unnamed_parameters(saved, recorded_names(place))
-    if layout and parameters:
+    if layout.groups and parameters:
         parameters = {name: parameters[name] for group in layout.groups for name in group if name}
     return Part(
         models=iter([saved["model"]]),
@@ -169,7 +168,7 @@ def recorded_names(place: Path) -> list[str] | None:
 
 
 def part_of_simulation(
-    saved: Mapping[str, Any], place: Path, layout: OptimizerLayout | None, rebuild: Callable[[], nn.Module]
+    saved: Mapping[str, Any], place: Path, layout: OptimizerLayout, rebuild: Callable[[], nn.Module]
 ) -> Part:
     """Return what a simulation has saved. Its optimizers number the parameters in the model's order."""
     stacked = saved["events"]["simulator"] if "events" in saved else saved["simulator"]
@@ -179,7 +178,7 @@ def part_of_simulation(
         models=without_repetitions(stacked),
         optimizers=stacked["optimizers"],
         parameters={name: slot[2] for name, slot in stacked["layout"].items()},
-        is_stacked=layout.is_stacked if layout else True,
+        is_stacked=layout.is_stacked,
         attributes=stacked["changes"][0],
         augmentation=saved["augmentation"],
         first_shapes=shapes_of(stacked),
@@ -202,7 +201,7 @@ def named_stack(stacked: Mapping[str, Any], place: Path, model: nn.Module) -> di
         stack.load_state_dict(stacked)
     except ValueError as error:
         raise ValueError(
-            f"{place} is a simulation of release 0.5.0 or earlier, which can only be read with the model that it "
+            f"{place} is a simulation without the names of its tensors, which can only be read with the model that it "
             f"trained, but {error} Restore that model in the task file."
         ) from error
     return stack.state_dict()

@@ -26,10 +26,11 @@ from hvd_gossip.migrations.runs import PARSER_TYPES, current_manifest, current_s
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.utils.files import digest, replace, write
+from hvd_gossip.utils.terminal import shell_path
 
 __all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
 
-FORMAT = 3
+FORMAT = 4
 """A new one needs a migration in `migrations.runs`, and stored examples in the tests."""
 MANIFEST = "manifest.json"
 NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")
@@ -200,11 +201,20 @@ class Checkpoints:
         self._pending: tuple[Position, Future[str], int] | None = None
         self._seconds = 0.0
         self._last_save = time.monotonic()
+        self._last_turn = self._last_save
 
     @property
     def minutes_since_last(self) -> float:
         """The time since the last checkpoint of this job, or since its start."""
         return (time.monotonic() - self._last_save) / 60
+
+    def claim_turn(self, seconds: float) -> bool:
+        """Return True once after this many seconds without a checkpoint, and never for 0 seconds."""
+        now = time.monotonic()
+        if not seconds or now - max(self._last_save, self._last_turn) < seconds:
+            return False
+        self._last_turn = now
+        return True
 
     def save(self, position: Position, state: Mapping[str, Any]) -> None:
         """Save the state on every process; a checkpoint that is complete is left as it is."""
@@ -323,7 +333,8 @@ class Checkpoints:
         if other or (manifest["epoch"], manifest["step"]) != position:
             raise ValueError(
                 f"checkpoint {place} belongs to another run or epoch ({', '.join(other) or MANIFEST} does not match). "
-                f"Choose another folder with --run. To start from its models, add --init_from {self.folder.parent}"
+                f"Choose another folder with --run. To start from its models, add "
+                f"--init_from {shell_path(self.folder.parent)}"
             )
 
 

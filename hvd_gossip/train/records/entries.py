@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -36,7 +36,7 @@ ENTRIES = frozenset((
     "communication_seconds_per_step", "communication_seconds", "norms_seconds_per_step", "dispersion",
     "dispersion_after_averaging", "gini_by_layer", "next_neighbors", "measured", "reason", "failures", "replacements",
     "modelled_seconds", "asynchrony", "diverged", "wall_seconds", "data_seconds", "evaluation_seconds",
-    "test_samples", "replica_test_samples", "other_metrics",
+    "test_samples", "replica_test_samples", "other_metrics", "inter_node_bytes_per_step", "steps_taken",
 ))  # fmt: skip
 """Of metrics.jsonl and merged.json, without `loss`, which gives way."""
 MEANS = ("effective_rate", "noise")
@@ -170,19 +170,28 @@ class EpochState:
 
     Attributes:
         lr: the learning rate of its first step.
-        step: steps that are done.
+        step: steps that are done, counted in those of the present replicas.
+        steps_taken: the steps that were really taken, by any number of replicas.
         seconds: that they took.
         traffic: what this process sent in them.
         probes: records of probes.
         data_seconds: the part of `seconds` in which this process waited for batches.
+        norms_seconds: the part in which it recorded norms.
     """
 
     lr: float = 0.0
     step: int = 0
+    steps_taken: int = 0
     seconds: float = 0.0
     traffic: Traffic = field(default_factory=Traffic)
     probes: list[dict[str, Any]] = field(default_factory=list)
     data_seconds: float = 0.0
+    norms_seconds: float = 0.0
+
+    @classmethod
+    def read(cls, values: Mapping[str, Any]) -> EpochState:
+        """Return the state that `dataclasses.asdict` has given these values."""
+        return cls(**{**values, "traffic": Traffic(**values["traffic"])})
 
 
 def probe_entries(probes: list[dict[str, Any]]) -> dict[str, Any]:
@@ -202,19 +211,26 @@ def probe_entries(probes: list[dict[str, Any]]) -> dict[str, Any]:
     return {**means, "probes": probes}
 
 
-def cost_entries(group: ProcessGroup, current: EpochState, steps: int, samples: int) -> dict[str, Any]:
-    """Return what the steps of an epoch cost: the most of any process, or the mean of seconds; all processes call it.
+def cost_entries(group: ProcessGroup, current: EpochState, samples: int, nodes: Sequence[int]) -> dict[str, Any]:
+    """Return what the steps of an epoch cost: the most of any process, or their mean; all processes call it.
 
     Args:
         group: the processes.
         current: the epoch.
-        steps: its length.
         samples: of all replicas together.
+        nodes: the node of each replica.
     """
     sent = current.traffic
-    own = (current.seconds, sent.seconds, sent.bytes, sent.messages, sent.neighbors, current.data_seconds)
-    times, waits, sizes, messages, neighbors, loading = map(list, zip(*group.allgather(own), strict=True))
+    own = (current.steps_taken, current.seconds, current.data_seconds, sent.seconds)
+    counts = (sent.bytes, sent.messages, sent.neighbors, sent.between_nodes(nodes))
+    columns = map(list, zip(*group.allgather(own + counts), strict=True))
+    taken, times, loading, waits, sizes, messages, neighbors, leaving = columns
+    # Asynchronous replicas take different numbers of steps.
+    steps = max(1, math.ceil(sum(taken) / len(taken)))
+    between_nodes = sum(leaving) / len(leaving) / steps
     return {
+        "steps_taken": steps,
+        **({} if math.isnan(between_nodes) else {"inter_node_bytes_per_step": between_nodes}),
         "bytes_per_step": max(sizes) / steps,
         "messages_per_step": max(messages) / steps,
         "neighbors_per_step": max(neighbors) / steps,

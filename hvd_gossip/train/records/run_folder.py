@@ -33,6 +33,7 @@ from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.checkpoint import check_format, complete_checkpoints
 from hvd_gossip.utils.cores import count_cores, processor_name, usable_cores
 from hvd_gossip.utils.files import write
+from hvd_gossip.utils.terminal import shell_path
 from hvd_gossip.utils.version import version as own_version
 from hvd_gossip.utils.yaml_files import read_stored
 
@@ -152,7 +153,8 @@ def check_same_run(path: Path, new: dict[str, Any]) -> None:
             )
         raise ValueError(
             f"{path.parent} contains a different run ({'; '.join(different)}). Choose another folder with --run. To "
-            f"start from its models, add --init_from {path.parent}, and --keep_epochs true to count its epochs."
+            f"start from its models, add --init_from {shell_path(path.parent)}, and --keep_epochs true to count "
+            "its epochs."
         )
 
 

@@ -78,10 +78,10 @@ class TextLoader(Loader):
         node.value = [(key, value) for key, value in node.value if value.value != "" or key.value not in filled]
 
 
-Loader.add_constructor(f"{TAG}timestamp", Loader.construct_scalar)
+Loader.add_constructor(f"{TAG}timestamp", lambda loader, node: loader.construct_scalar(node))
 TextLoader.add_constructor(f"{TAG}null", lambda _, node: None if node.value else {})
 for _kind in ("int", "float", "bool"):
-    TextLoader.add_constructor(TAG + _kind, Loader.construct_scalar)
+    TextLoader.add_constructor(TAG + _kind, lambda loader, node: loader.construct_scalar(node))
 
 
 def check_limits(count: int, depth: int, place: Any) -> None:

@@ -78,10 +78,15 @@ class TextLoader(Loader):
         node.value = [(key, value) for key, value in node.value if value.value != "" or key.value not in filled]
 
 
-Loader.add_constructor(f"{TAG}timestamp", lambda loader, node: loader.construct_scalar(node))
+def construct_text(loader: Loader, node: Any) -> Any:
+    """Return a scalar as it was written."""
+    return loader.construct_scalar(node)
+
+
+Loader.add_constructor(f"{TAG}timestamp", construct_text)
 TextLoader.add_constructor(f"{TAG}null", lambda _, node: None if node.value else {})
 for _kind in ("int", "float", "bool"):
-    TextLoader.add_constructor(TAG + _kind, lambda loader, node: loader.construct_scalar(node))
+    TextLoader.add_constructor(TAG + _kind, construct_text)
 
 
 def check_limits(count: int, depth: int, place: Any) -> None:
@@ -145,11 +150,8 @@ def read_mapping(path: Path, loader: type[Loader] = TextLoader) -> dict[str, Any
     Raises:
         ValueError: The file cannot be read, or as for `parse_mapping`.
     """
-    try:
-        with open_text(path) as file:
-            text = file.read(MAX_CHARACTERS + 1)
-    except (OSError, UnicodeError) as error:
-        raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    with open_text(path) as file:
+        text = file.read(MAX_CHARACTERS + 1)
     return parse_mapping(text, path, loader)
 
 

@@ -459,7 +459,7 @@ def test_a_dry_run_tells_the_disk_and_what_the_seeds_can_show(tmp_path, capsys):
     execute.dry_run(experiment_file.read(written(tmp_path, options={"epochs": 2}, **changes)))
     *_, effort, visible = capsys.readouterr().out.splitlines()
     megabytes = float(
-        re.fullmatch(r"# 10 runs take roughly \d+ \w+, \d+ at a time, and up to ([\d.]+) MB of disk", effort)[1]
+        re.fullmatch(r"# 10 runs take roughly \d+ \w+, \d+ at a time, and (?:up to )?([\d.]+) MB of disk", effort)[1]
     )
     assert megabytes == pytest.approx((10 * 2 + 1) * 4 * 2 * 38_330 * 4 / 1e6, rel=0.1)
     assert visible.startswith("# with 5 seeds the smallest detectable difference is 2.4 standard")

@@ -92,7 +92,7 @@ def test_files_of_other_editors(encoding):
         ("seed: 1\nepochs: 10:00", r"epochs must be .*, but got 10:00"),
         ("lr.milestones: 0.5 0.75", r"a list such as \[A, B\].*, but got 0.5 0.75"),
         ("lr:\n\tbase: 1", "line 2: found a tab"),
-        ("seed: 1\nrun: größe", "line 2 .* UTF-8"),
+        ("seed: 1\nrun: größe", "not UTF-8 text.*iconv"),
         ("seed: 1\n---\nseed: 2", "line 2: expected a single document"),
         ("run: {{name}}", "line 1: .*in quotes"),
         ("run: " + "[" * 5000, "limit of 20 levels"),

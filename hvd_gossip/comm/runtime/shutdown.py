@@ -24,6 +24,7 @@ from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, process, progress
 from hvd_gossip.comm.runtime.communicators import Service, keep_open_buffers
 from hvd_gossip.comm.runtime.process import format_error
 from hvd_gossip.membership import link
+from hvd_gossip.membership.messages import STOPPED_STATUS
 from hvd_gossip.utils.logs import get_logger, with_prefix
 
 if TYPE_CHECKING:
@@ -399,7 +400,8 @@ def _wait_at_exit() -> None:
     reason = "an error" if process.has_uncaught_error() else f"sys.exit({process.exit_code!r})"
     if not _wait_for_survivors:
         with _ending_on_death(), suppress(RankEndsError):
-            _wait_for_all(status, reason)
+            # After a signal to stop, other ranks may need any time to save their checkpoints.
+            _wait_for_all(0 if status == STOPPED_STATUS else status, reason)
     elif status and not _fail_alone(status, EXIT_GRACE_SECONDS):
         log_reason(f"Rank {job.comm().Get_rank()} exited with {reason}; the other ranks continue.")
 

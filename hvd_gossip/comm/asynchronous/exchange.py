@@ -81,6 +81,7 @@ class PairwiseExchanger:
         comm: for messages between nodes, in the agent's thread alone; None on a single node.
         chunk_bytes: at most so many bytes travel in one message.
         traffic: what is counted.
+        local_ranks: the learners of this node. Without shared memory, they get messages too.
         compression: the dtype that messages are rounded to, or None. Averages in shared memory are not rounded.
 
     Attributes:
@@ -96,7 +97,9 @@ class PairwiseExchanger:
         chunk_bytes: int,
         traffic: Traffic,
         compression: torch.dtype | None = None,
+        local_ranks: Container[int] = (),
     ) -> None:
+        self._local_ranks = local_ranks
         self._own, self._node, self._average, self._comm, self._traffic = node[rank], node, average, comm, traffic
         self._chunk_bytes = chunk_bytes
         self._parts = split_into_parts([len(buffer.moved) for buffer in self._own.buffers])
@@ -163,12 +166,12 @@ class PairwiseExchanger:
         return True
 
     def offer(self, rank: int, is_requested: bool) -> bool:
-        return self._go_on(lambda: self._offering(rank, is_requested))
+        return self._go_on(rank, lambda: self._offering(rank, is_requested))
 
     def answer(self, rank: int) -> bool:
-        return self._go_on(lambda: self._answering(rank))
+        return self._go_on(rank, lambda: self._answering(rank))
 
-    def _go_on(self, begin: Callable[[], Iterator[None]]) -> bool:
+    def _go_on(self, partner: int, begin: Callable[[], Iterator[None]]) -> bool:
         """Begin an exchange by messages, or go on with it; return whether it is complete."""
         if self._under_way is None:
             self._under_way, self._begun = begin(), time.perf_counter()
@@ -184,6 +187,8 @@ class PairwiseExchanger:
         self._receives.clear()
         self._own.count_exchange()
         self._count(self._message_bytes, -(-self._message_bytes // self._chunk_bytes))
+        if partner not in self._local_ranks:
+            self._traffic.inter_node_bytes += self._message_bytes
         return True
 
     def _count(self, nbytes: int, messages: int) -> None:

@@ -84,6 +84,7 @@ class PairwiseMixer(RankMixer):
         self._world, self._rate, self._momentum = world, rate, momentum
         # Of this rank and of all, which may have other numbers in the world by and by.
         self._rank, self._members = world.rank, world.recovery.numbers if world.recovery else []
+        self._local_ranks = {rank for rank, node in enumerate(world.node_of) if node == world.node_of[world.rank]}
         sizes = groups or [1] * world.size
         self._groups = [range(end - size, end) for size, end in zip(sizes, accumulate(sizes), strict=True)]
         self._dead: set[int] = set()
@@ -115,7 +116,7 @@ class PairwiseMixer(RankMixer):
         self._parameters = PairwiseParameters(parameters, self._own)
         size = base.chunk_bytes(self._world)
         exchanger = PairwiseExchanger(
-            self._rank, node, self._average, self._comm, size, self.traffic, self._compression
+            self._rank, node, self._average, self._comm, size, self.traffic, self._compression, self._local_ranks
         )
         # Nobody may average values that are not there yet.
         self._world.barrier("bind its parameters")

@@ -130,6 +130,7 @@ class SuperLearnerMixer(RankMixer):
                     buffer.copy_(received)
                 if group.rank == 0:
                     self.traffic.bytes += (group.size - 1) * buffer.nbytes
+                    self.traffic.inter_node_bytes += (group.size - group.local_size) * buffer.nbytes
                     self.traffic.messages += group.size - 1
 
     def mix(self, buffers: Buffers) -> None:

@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -132,6 +133,7 @@ class NeighborMixer(RankMixer):
         self.world = world
         self._compression = compression
         self._nodes = tuple(world.nodes())
+        self._is_remote = np.array(self._nodes) != self._nodes[world.rank]
         self._groups = groups
         self._overlap = overlap
         self._follow_schedule(schedule)
@@ -259,6 +261,7 @@ class NeighborMixer(RankMixer):
         if topology is not self._topology:
             self._topology = topology
             self._row = row
+            self._remote_degree = self._is_remote[row.destinations].tolist().count(True)
             self._prepare(topology)
         self.traffic.stop(start)
 
@@ -459,6 +462,7 @@ class NeighborMixer(RankMixer):
         for index, buffer in enumerate(buffers):
             sent = volume(self._topology, as_real(buffer).numel(), buffer.dtype, self._compression, self._nodes)
             self.traffic.bytes += int(sent.bytes[self.world.rank])
+            self.traffic.inter_node_bytes += int(sent.inter_node_bytes[self.world.rank])
             if index == 0:
                 self.traffic.neighbors += int(sent.neighbors[self.world.rank])
         self.traffic.messages += messages
@@ -468,6 +472,7 @@ class NeighborMixer(RankMixer):
         """Add `nbytes` for each out-neighbor to the traffic."""
         degree = len(self._row.destinations)
         self.traffic.bytes += degree * nbytes
+        self.traffic.inter_node_bytes += self._remote_degree * nbytes
         self.traffic.messages += messages
         self.traffic.neighbors += degree
         self.traffic.waited = self._waited()
@@ -477,7 +482,7 @@ class NeighborMixer(RankMixer):
             self.traffic.count_allreduce(buffer, self.size)
 
     def _count_packed(self, packed: Packed) -> None:
-        count_packed_mean(self.traffic, packed, self.size)
+        count_packed_mean(self.traffic, packed, self.size, self._nodes)
         self.traffic.waited = self._waited()
 
     def _waited(self) -> float:

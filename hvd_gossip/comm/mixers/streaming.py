@@ -274,6 +274,10 @@ class StreamingMixer(RankMixer):
         self.traffic.bytes += sum(sizes)
         self.traffic.messages += sum(math.ceil(size / self._chunk_bytes) for size in sizes)
         self.traffic.neighbors += len(exchanges)
+        nodes = self._world.node_of
+        for exchange in exchanges:
+            if nodes[exchange.rank] != nodes[self._world.rank]:
+                self.traffic.inter_node_bytes += sum(vector.nbytes for vector in exchange.differences)
 
     @profiled("exchange")
     def _run(self, exchanges: Sequence[Exchange], updates: Tensor | None) -> Pace | None:

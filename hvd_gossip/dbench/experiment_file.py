@@ -15,7 +15,6 @@ import yaml
 
 from hvd_gossip.dbench.experiment import BUDGETS, GRID, TRAIN_OPTIONS, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
-from hvd_gossip.dbench.resources import without_resources
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.experiments import OLD_TUNING, experiment_layout, explicit_entries
 from hvd_gossip.migrations.runs import ADDED_OPTIONS, current_options
@@ -28,9 +27,10 @@ from hvd_gossip.utils.options import option_types, parse_values
 from hvd_gossip.utils.terminal import shell_path
 from hvd_gossip.utils.yaml_files import read_mapping, read_stored
 
-__all__ = ["Outline", "check_folder", "outline", "previews_extension", "read", "save"]
+__all__ = ["Outline", "check_folder", "outline", "previews_extension", "read", "save", "without_resources"]
 
 ENTRY_TYPES = option_types(Experiment)
+RESOURCE_OPTION = re.compile(r"\s+--(gpus[_-]per[_-]rank|cores[_-]per[_-]rank|device)(=|\s+)\w+")
 
 
 def read(path: Path, is_dry_run: bool = False) -> Experiment:
@@ -307,6 +307,16 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
         for name in {**was, **given}
         if was.get(name) != given.get(name) and name not in GRID
     ]
+
+
+def without_resources(launch: str) -> str:
+    """Return a command without its GPUs, cores and device, which may change when an experiment resumes.
+
+    Example:
+        >>> without_resources("hvd-gossip launch -n {n} --gpus_per_rank 1 train --device cuda {options}")
+        'hvd-gossip launch -n {n} train {options}'
+    """
+    return RESOURCE_OPTION.sub("", launch)
 
 
 def entries_for(values: dict[str, Any], name: str) -> dict[str, Any]:

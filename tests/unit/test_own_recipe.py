@@ -123,9 +123,7 @@ def test_every_order_continues_across_epochs(monkeypatch, kind):
     data = DataConfig(batch_size=4, dirichlet=1.0 if kind == "dirichlet" else None)
     seen = []
     for epoch in range(5):
-        numbers = iter(range(99))
-        take = (lambda epoch, numbers=numbers: next(numbers)) if kind == "dynamic" else None
-        batches = sampling.Batches(task, data, 1, 0, 1, take=take, length=24).indices(epoch)
+        batches = sampling.Batches(task, data, 1, 0, 1, is_shared=kind == "dynamic", length=24).indices(epoch)
         assert list(map(len, batches)) == [4] * 6
         seen += chain(*batches)
     first, second = seen[:SAMPLES], seen[SAMPLES : 2 * SAMPLES]

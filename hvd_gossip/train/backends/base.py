@@ -66,7 +66,7 @@ class Backend(ABC):
         device: of this process.
         rows: the number of replicas in each process.
         cores: of this process and its workers.
-        take: of a `DynamicBatchSampler`, to train on an order that all replicas share.
+        take: returns the number of an epoch's next free batch, if all replicas share one order.
 
     Attributes:
         model: a model of the kind that is trained.

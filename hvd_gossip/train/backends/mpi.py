@@ -83,7 +83,7 @@ class MPIBackend(Backend):
     Args:
         setup: of the run.
         ranks: the world.
-        take: of a `DynamicBatchSampler`, to train on an order that all replicas share.
+        take: returns the number of an epoch's next free batch, if all replicas share one order.
     """
 
     is_simulated = False

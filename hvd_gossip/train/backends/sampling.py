@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from functools import lru_cache
-from itertools import islice
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache, partial
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import BatchSampler, DistributedSampler, Sampler
+from torch.utils.data import Sampler
 
 from hvd_gossip.balance.order import shuffled
 from hvd_gossip.graphs.seeds import hash64
@@ -19,15 +17,7 @@ from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.train.options import DataConfig
 from hvd_gossip.utils.tensors import as_array
 
-__all__ = [
-    "Batches",
-    "DirichletSampler",
-    "DynamicBatchSampler",
-    "ExactSampler",
-    "PaddedSampler",
-    "count_batches",
-    "cut_batch",
-]
+__all__ = ["Batches", "DirichletSampler", "count_batches", "cut_batch"]
 
 FEISTEL_ROUNDS = 6
 MAX_SHUFFLED = 4_000_000
@@ -52,7 +42,26 @@ def epoch_order(order_of: Callable[[int], np.ndarray], count: int, length: int, 
     return np.concatenate([order_of(number) for number in passes])[start : start + length]
 
 
-class DirichletSampler(Sampler[int]):
+class EpochSampler(Sampler[int]):
+    """The samples of an epoch, given a function that returns them for any epoch, and their number."""
+
+    def __init__(self, order: Callable[[int], np.ndarray], length: int) -> None:
+        self.order = order
+        self._length = length
+        self.epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the epoch, which determines the order."""
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[int]:
+        return map(int, self.order(self.epoch))
+
+    def __len__(self) -> int:
+        return self._length
+
+
+class DirichletSampler(EpochSampler):
     """Shards skewed by label: of each label, a replica gets a part drawn from a symmetric Dirichlet distribution.
 
     Every sample belongs to exactly one replica. Shards differ in size and may be empty.
@@ -81,26 +90,20 @@ class DirichletSampler(Sampler[int]):
             bounds = np.r_[0, np.round(parts * len(members)).astype(int), len(members)]
             shard.append(members[bounds[rank] : bounds[rank + 1]].copy())
         self.indices = np.concatenate(shard)
-        self.seed, self.rank, self.epoch = seed, rank, 0
-        self._length = length if length and len(self.indices) else len(self.indices)
+        count = len(self.indices)
+        length = count and (length or count)
+        shuffle = partial(shuffled_by, self.indices, seed, 1, rank)
+        super().__init__(lambda epoch: epoch_order(shuffle, count, length, epoch) if count else self.indices, length)
 
-    def set_epoch(self, epoch: int) -> None:
-        """Set the epoch, which determines the order."""
-        self.epoch = epoch
 
-    def __iter__(self) -> Iterator[int]:
-        return map(int, epoch_order(self._shuffle, len(self.indices), len(self), self.epoch) if len(self) else ())
-
-    def _shuffle(self, number: int) -> np.ndarray:
-        return np.random.Generator(np.random.PCG64([self.seed, 1, self.rank, number])).permutation(self.indices)
-
-    def __len__(self) -> int:
-        return self._length
+def shuffled_by(samples: np.ndarray | int, *seeds: int) -> np.ndarray:
+    """Return these samples, or the first this many, in the order that some seeds give."""
+    return np.random.Generator(np.random.PCG64(seeds)).permutation(samples)
 
 
 @lru_cache(maxsize=1)
 def shuffled_once(count: int, seed: int, length: int, epoch: int) -> np.ndarray:
-    """Return an `epoch_order` whose passes are those of torch's DistributedSampler."""
+    """Return an `epoch_order` whose passes are those of torch's DistributedSampler, once for all replicas."""
     return epoch_order(lambda number: shuffled(count, seed + number), count, length, epoch)
 
 
@@ -127,43 +130,24 @@ def permuted(positions: np.ndarray, count: int, seed: int) -> np.ndarray:
     return result
 
 
-class PaddedSampler(DistributedSampler):
-    """The shards of torch's DistributedSampler, for which the replicas of a process shuffle the samples only once.
+def even_shard(count: int, length: int, positions: range, seed: int, is_lazy: bool, epoch: int) -> np.ndarray:
+    """Return the samples at some positions of an epoch. Positions beyond its end repeat its first samples.
 
-    Attributes:
-        is_lazy: whether to use another order, of which each replica computes only its own part.
-        count: the number of samples in a pass, if the dataset only gives the length of an epoch.
+    Args:
+        count: the number of samples in a pass.
+        length: the number of samples in an epoch of all replicas.
+        positions: those of one replica.
+        seed: determines the order of each pass.
+        is_lazy: whether to use an order of which a replica computes only its part, and not that of DistributedSampler.
+        epoch: counted from 0.
     """
-
-    is_lazy = False
-    count = 0
-
-    def __iter__(self) -> Iterator[int]:
-        length = len(self.dataset)  # type: ignore[arg-type]
-        count = self.count or length
-        positions = np.arange(self.rank, self.total_size, self.num_replicas) % length
-        if not self.is_lazy:
-            return map(int, shuffled_once(count, self.seed, length, self.epoch)[positions])
-        passes, positions = np.divmod(self.epoch * length + positions, count)
-        for number in np.unique(passes).tolist():
-            positions[passes == number] = permuted(positions[passes == number], count, self.seed + number)
-        return map(int, positions)
-
-
-class ExactSampler(PaddedSampler):
-    """The shards of torch's DistributedSampler without the samples that it repeats to make them equally long.
-
-    Example:
-        >>> shards = [list(ExactSampler(range(5), num_replicas=3, rank=rank)) for rank in range(3)]
-        >>> sorted(map(len, shards)), sorted(sum(shards, []))
-        ([1, 2, 2], [0, 1, 2, 3, 4])
-    """
-
-    def __iter__(self) -> Iterator[int]:
-        return islice(super().__iter__(), len(self))
-
-    def __len__(self) -> int:
-        return len(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
+    own = np.arange(positions.start, positions.stop, positions.step) % length
+    if not is_lazy:
+        return shuffled_once(count, seed, length, epoch)[own]
+    passes, own = np.divmod(epoch * length + own, count)
+    for number in np.unique(passes).tolist():
+        own[passes == number] = permuted(own[passes == number], count, seed + number)
+    return own
 
 
 def count_batches(samples: int, batch_size: int, minimum: int) -> int:
@@ -184,79 +168,6 @@ def cut_batch(order: np.ndarray, number: int, batch_size: int, minimum: int) -> 
     return batch * -(-minimum // len(batch))
 
 
-class DynamicBatchSampler(Sampler[list[int]]):
-    """Batches that replicas take from one shared order, so that fast ones take more; each sample once an epoch.
-
-    Args:
-        samples: the number of samples.
-        batch_size: samples in a batch; the last one may be smaller.
-        take: return the number of the next batch of an epoch that nobody has taken, from 0.
-        seed: determines, with the epoch, the order.
-        minimum: a last batch with fewer samples joins the one before it.
-        length: the number of samples in an epoch (default: all).
-
-    Example:
-        >>> numbers = iter(range(3))
-        >>> batches = DynamicBatchSampler(5, 2, lambda epoch: next(numbers, 3), seed=1)
-        >>> sorted(sum(batches, []))
-        [0, 1, 2, 3, 4]
-    """
-
-    def __init__(
-        self,
-        samples: int,
-        batch_size: int,
-        take: Callable[[int], int],
-        seed: int,
-        minimum: int = 1,
-        length: int | None = None,
-    ) -> None:
-        self._minimum = minimum
-        self._length = length or samples
-        self._samples, self._batch_size, self._take, self._seed = samples, batch_size, take, seed
-        self.epoch = 0
-
-    def set_epoch(self, epoch: int) -> None:
-        """Set the epoch, which determines the order."""
-        self.epoch = epoch
-
-    def __iter__(self) -> Iterator[list[int]]:
-        order = epoch_order(self._shuffle, self._samples, self._length, self.epoch)
-        while (number := self._take(self.epoch)) < len(self):
-            yield cut_batch(order, number, self._batch_size, self._minimum)
-
-    def _shuffle(self, number: int) -> np.ndarray:
-        return np.random.Generator(np.random.PCG64([self._seed, 2, number])).permutation(self._samples)
-
-    def __len__(self) -> int:
-        return count_batches(self._length, self._batch_size, self._minimum)
-
-
-class ResumableBatchSampler(BatchSampler):
-    """Batches of a sampler, without the first ones of an epoch that were used before.
-
-    Attributes:
-        start: how many batches are left out.
-        minimum: a last batch with fewer samples joins the one before it.
-
-    Example:
-        >>> batches = ResumableBatchSampler(range(5), batch_size=2, drop_last=False)
-        >>> batches.start = 1
-        >>> list(batches), len(batches)
-        ([[2, 3], [4]], 3)
-    """
-
-    start, minimum = 0, 1
-
-    def __iter__(self) -> Iterator[list[int]]:
-        # A list would take five times the memory, which matters with millions of samples.
-        order = np.fromiter(self.sampler, np.int64)
-        return (cut_batch(order, number, self.batch_size, self.minimum) for number in range(self.start, len(self)))
-
-    def __len__(self) -> int:
-        return count_batches(len(self.sampler), self.batch_size, self.minimum)  # type: ignore[arg-type]
-
-
 class Batches:
     """The samples in the steps of one replica, epoch by epoch. With accumulation, a reader divides them further.
 
@@ -267,7 +178,7 @@ class Batches:
         rank: this replica.
         seed: determines shards and order.
         is_exact: whether shards may differ by a sample in length, rather than repeat samples.
-        take: of a `DynamicBatchSampler`, to take batches from an order that all replicas share.
+        is_shared: whether these are the batches of all replicas, from which fast ones take more.
         length: the number of samples in an epoch of all replicas (default: the training set).
 
     Raises:
@@ -282,37 +193,37 @@ class Batches:
         rank: int,
         seed: int,
         is_exact: bool = False,
-        take: Callable[[int], int] | None = None,
+        is_shared: bool = False,
         length: int | None = None,
     ) -> None:
-        self.replicas, self.rank, self.seed = size, rank, seed
+        self.rank = rank
         self.batch_size = config.step_samples
+        self._minimum = task.min_batch_size
         count = len(task.train)
-        self.sampler: DirichletSampler | DistributedSampler | DynamicBatchSampler
+        total = length or count
+        self.sampler: EpochSampler
         if config.dirichlet is not None:
             own_length = length and math.ceil(length / size)
             self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed, own_length)
-        elif take is not None:
-            self.sampler = DynamicBatchSampler(count, self.batch_size, take, seed, task.min_batch_size, length)
+        elif is_shared:
+            self.sampler = EpochSampler(partial(epoch_order, partial(shuffled_by, count, seed, 2), count, total), total)
         else:
-            kind = ExactSampler if is_exact else PaddedSampler
-            self.sampler = kind(range(length or count), num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
-            self.sampler.count = count
-            self.sampler.is_lazy = bool(task.recipe.seed_batches or length) and count > MAX_SHUFFLED
-        self._batch_sampler: Any = self.sampler
-        if not isinstance(self.sampler, DynamicBatchSampler):
-            self._batch_sampler = ResumableBatchSampler(self.sampler, self.batch_size, drop_last=False)
-            self._batch_sampler.minimum = task.min_batch_size
+            positions = range(rank, total if is_exact else math.ceil(total / size) * size, size)
+            is_lazy = bool(task.recipe.seed_batches or length) and count > MAX_SHUFFLED
+            self.sampler = EpochSampler(partial(even_shard, count, total, positions, seed, is_lazy), len(positions))
 
     def __len__(self) -> int:
-        return len(self._batch_sampler)
+        return count_batches(len(self.sampler), self.batch_size, self._minimum)
 
     def indices(self, epoch: int) -> list[list[int]]:
         """Return the samples of the batches of one epoch."""
         return list(self.epoch(epoch))
 
     def epoch(self, epoch: int, start: int = 0) -> Iterator[list[int]]:
-        """Return the batches of one epoch, without the first `start`; of a shared order those that are left."""
-        self.sampler.set_epoch(epoch)
-        self._batch_sampler.start = start
-        return iter(self._batch_sampler)
+        """Return the batches of one epoch, without the first `start`."""
+        return self.select(epoch, range(start, len(self)))
+
+    def select(self, epoch: int, numbers: Iterable[int]) -> Iterator[list[int]]:
+        """Return the batches of one epoch that have these numbers."""
+        order = self.sampler.order(epoch)
+        return (cut_batch(order, number, self.batch_size, self._minimum) for number in numbers)

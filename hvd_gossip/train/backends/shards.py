@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain, cycle, islice, repeat, zip_longest
+from itertools import chain, cycle, islice, repeat, takewhile, zip_longest
 from typing import Any
 
 import torch
@@ -36,7 +36,7 @@ class Shards:
         device: where they go.
         size: the number of all replicas.
         own: those of this process.
-        take: of a `DynamicBatchSampler`, to train on an order that all replicas share.
+        take: returns the number of an epoch's next free batch, if all replicas share one order.
 
     Attributes:
         size: the number of replicas among which the samples are divided.
@@ -73,9 +73,9 @@ class Shards:
     def divide(self, size: int, own: range) -> None:
         """Divide the samples among so many replicas."""
         self.size = size
-        self.batches = [self._build(replica) for replica in own]
+        self.batches = [self.build(replica) for replica in own]
         # Statistics of BatchNorm are taken from shards: of a shared order nothing is left.
-        self._trained = [self._build(replica, self._take) for replica in own] if self._take else self.batches
+        self._trained = [self.build(replica, is_shared=True) for replica in own] if self._take else self.batches
         self.lengths = [len(batches) for batches in self._trained]
 
     def divide_among(self, size: int, rank: int) -> None:
@@ -83,9 +83,10 @@ class Shards:
         if size != self.size:
             self.divide(size, range(rank, rank + 1))
 
-    def _build(self, replica: int, take: Callable[[int], int] | None = None) -> Batches:
+    def build(self, replica: int, is_shared: bool = False) -> Batches:
+        """Return the batches of a replica, or those that all share."""
         return Batches(
-            self._task, self._data, self.size, replica, self._seed, self._is_exact, take, self._epoch_samples
+            self._task, self._data, self.size, replica, self._seed, self._is_exact, is_shared, self._epoch_samples
         )
 
     def seed(self, own: range) -> None:
@@ -125,7 +126,10 @@ class Shards:
         return chain(batches.epoch(self._epoch, position), dealt)
 
     def _take_shared(self) -> Iterator[list[int]]:
-        for indices in self._own[0].epoch(self._epoch):
+        assert self._take
+        [shared] = self._own
+        numbers = takewhile(lambda number: number < len(shared), map(self._take, repeat(self._epoch)))
+        for indices in shared.select(self._epoch, numbers):
             self.prefetched.append(indices)
             yield indices
 
@@ -200,7 +204,7 @@ class Shards:
         for replica in (before[index] for index in dead):
             dealt = self._dealt.pop(replica)
             if self._data.on_failure == "deal":
-                left += (self._build(replica).indices(self._epoch) + dealt)[taken:]
+                left += (self.build(replica).indices(self._epoch) + dealt)[taken:]
         parts = {replica: left[index :: self.living] for index, replica in enumerate(self._dealt)}
         for replica, part in parts.items():
             self._dealt[replica] += part

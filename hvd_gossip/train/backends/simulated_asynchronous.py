@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from itertools import cycle
 from typing import Any
 
 from torch import Tensor
 
 from hvd_gossip.train.backends.clocks import event_simulator
 from hvd_gossip.train.backends.loading import Batch, BatchKey, BatchReader
-from hvd_gossip.train.backends.sampling import Batches, count_batches
+from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.setup import Setup
@@ -32,14 +31,12 @@ class Passes:
     def __init__(self, batches: Batches, reader: BatchReader) -> None:
         self._batches = batches
         self._reader = reader
-        self.epoch = self.position = 0
-        self._order = self._batches.indices(self.epoch)
+        self.set(0, 0)
 
     def next(self) -> Batch | None:
         """Return the next batch, or None for an empty shard."""
         if self.position == len(self._order):
-            self.epoch, self.position = self.epoch + 1, 0
-            self._order = self._batches.indices(self.epoch)
+            self.set(self.epoch + 1, 0)
         if not self._order:
             return None
         self.position += 1
@@ -62,34 +59,18 @@ class AsynchronousSimulation(SimulatedBackend):
     """
 
     def __init__(self, setup: Setup) -> None:
-        data, seed = setup.config.data, setup.config.seed
-        self._is_dynamic = data.sharding == "dynamic"
+        self._is_dynamic = setup.config.data.sharding == "dynamic"
         super().__init__(setup)
-        orders = self._shards.batches
-        if self._is_dynamic:
-            # An order is drawn as a whole; the sampler asks once more than there are batches.
-            numbers = cycle(range(self._count_shared_batches() + 1))
-            orders = [
-                Batches(
-                    self.task,
-                    data,
-                    self.replicas,
-                    0,
-                    seed,
-                    take=lambda epoch: next(numbers),
-                    length=setup.epoch_samples,
-                )
-            ]
-        self._passes = [Passes(order, self.loader.reader) for order in orders]
+        self._passes = [Passes(order, self.loader.reader) for order in self._orders()]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
         self._epoch_losses: list[StepLosses] = []
 
-    def _count_steps(self) -> int:
-        batches = self._count_shared_batches() if self._is_dynamic else sum(self._shards.lengths)
-        return -(-batches // self.replicas)
+    def _orders(self) -> list[Batches]:
+        """Return the batches of each replica, or those that all share."""
+        return [self._shards.build(0, is_shared=True)] if self._is_dynamic else self._shards.batches
 
-    def _count_shared_batches(self) -> int:
-        return count_batches(self.epoch_samples, self._shards.batches[0].batch_size, self.task.min_batch_size)
+    def _count_steps(self) -> int:
+        return -(-sum(map(len, self._orders())) // self.replicas)
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
 __all__ = [
     "has_narrow_layout",
     "regroup_optimizer",
+    "stack_optimizer_states",
     "unnamed_parameters",
     "unstack_optimizers",
     "upgrade_counters",
@@ -29,6 +34,8 @@ FIELDS = {
 """Old and new fields of the `State` in each module of `hvd_gossip.algorithms`."""
 OUTER_FIELDS = {"outer", "momentum", "pending_average"}
 """Those of DiLoCo and NoLoCo, before they had sizes."""
+SCALARS = ("step", "mu_product", "eta", "mu")
+"""Entries of optimizers that depend only on the step, although they have the shape of a scalar parameter."""
 
 
 def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -68,6 +75,35 @@ def unstack_optimizers(saved: list[dict[str, Any]], n: int, dimensions: list[int
         entries = {key: row_of(values, index % rows) for key, values in block["state"].items()}
         states.append({**block, "state": entries})
     return states
+
+
+def stack_optimizer_states(saved: Sequence[dict[str, Any]], optimizer: Optimizer) -> dict[str, Any]:
+    """Return the state of a stacked optimizer, given that of each of its replicas' own optimizers.
+
+    Earlier releases gave each replica an optimizer for models that `vmap` computes today.
+
+    Raises:
+        ValueError: the replicas have taken different numbers of steps, which one optimizer cannot continue.
+    """
+    keys = [key for group in saved[0]["param_groups"] for key in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    shapes = {key: parameter.shape[1:] for key, parameter in zip(keys, parameters, strict=False)}
+    error = ValueError("the saved replicas have taken different steps. Create the Simulator with uneven=True.")
+    if any(own["state"].keys() != saved[0]["state"].keys() for own in saved):
+        raise error
+    state = {key: dict(entries) for key, entries in saved[0]["state"].items()}
+    for key, entries in state.items():
+        for name, first in entries.items():
+            values = [own["state"][key][name] for own in saved]
+            if not isinstance(first, Tensor):
+                continue
+            is_inexact = first.is_floating_point() or first.is_complex()
+            has_shape = first.layout == torch.strided and first.shape == shapes.get(key, first.shape)
+            if name not in SCALARS and is_inexact and has_shape:
+                entries[name] = torch.stack(values)
+            elif not all(torch.equal(value, first) for value in values[1:]):
+                raise error
+    return {**saved[0], "state": state}
 
 
 def row_of(entries: Mapping[str, Any], row: int) -> dict[str, Any]:

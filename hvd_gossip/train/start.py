@@ -74,10 +74,11 @@ class RunStart:
             backend.is_simulated,
             self._parts.algorithm,
             self._extension,
-            backend.allreduce_backend,
             peak_lr=peak_lr,
             epoch_samples=self._parts.epoch_samples,
             closest_optimizer=closest_builtin(backend.optimizer),
+            # On GPUs, NCCL may have taken the place of the library in the configuration.
+            **({"allreduce_backend": backend.allreduce_backend} if backend.allreduce_backend else {}),
         )
 
     def _describe(self, learning_rate: str) -> None:

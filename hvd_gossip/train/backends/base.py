@@ -182,9 +182,10 @@ class Backend(ABC):
     def _gradient_norm(self) -> Tensor | None:
         """Return the norm that the first replica's gradient had in the last step, before it was clipped."""
 
-    @abstractmethod
     def newest_losses(self) -> list[float]:
-        """Return the losses of this process in the last step."""
+        """Return the newest loss of each replica of this process that has had a batch in this epoch."""
+        newest = [losses[-1] for losses in self.losses() if len(losses)]
+        return torch.stack(newest).tolist() if newest else []
 
     @abstractmethod
     def losses(self) -> list[Tensor]:

@@ -55,13 +55,6 @@ def remedies_for(data: DataConfig) -> dict[Remedy, str]:
     return remedies
 
 
-def count_own_cores(ranks: World) -> int:
-    """Return this rank's share of the cores of its node."""
-    places = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], list(os.sched_getaffinity(0)))))
-    own_node, _ = places[ranks.rank]
-    return devices.cores_of_rank([set(cores) for node, cores in places if node == own_node])
-
-
 def shapes_of(state: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
     """Return the shapes in a `state_dict`, in the order of their names."""
     return {name: tuple(getattr(state[name], "shape", ())) for name in sorted(state)}
@@ -94,11 +87,14 @@ class MPIBackend(Backend):
         config = setup.config
         device = ranks.run_collectively(lambda: devices.choose(config.device, ranks.local_rank, ranks.local_size))
         accelerator.use(device)
-        used = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], accelerator.identify(device))))
-        ranks.run_collectively(lambda: devices.check_not_shared(config.device, used.count(used[ranks.rank])))
-        self.device_text = devices.describe(device, used.count(used[ranks.rank]))
+        own = (accelerator.identify(device), os.sched_getaffinity(0))
+        places = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], own)))
+        on_node = [place for node, place in places if node == places[ranks.rank][0]]
+        sharing = sum(used == own[0] for used, _ in on_node)
+        ranks.run_collectively(lambda: devices.check_not_shared(config.device, sharing))
+        self.device_text = devices.describe(device, sharing)
         devices.share_cores(ranks.local_size)
-        super().__init__(setup, ranks, device, 1, count_own_cores(ranks), take)
+        super().__init__(setup, ranks, device, 1, devices.cores_of_rank([cores for _, cores in on_node]), take)
         self._scaler = self._new_scaler()
         self._batch_norms = batch_norm.layers(self.model) if self.skips_overflows else []
         # Checkpoints hold how the model differs from a new one, apart from its `state_dict`.
@@ -140,7 +136,6 @@ class MPIBackend(Backend):
         self._replacements = [job.replacement._asdict()] if job.replacement else []
 
     def describe_method(self) -> str:
-        """Return the start-up line of the method."""
         return self._describe(self.optimizer.gossip.method, self.group.spans_nodes)
 
     def _share_initial_model(self) -> initial_model.InitialState | None:
@@ -330,20 +325,14 @@ class MPIBackend(Backend):
         self._died = [loss._asdict() for loss in new]
         return super().details()
 
-    def newest_losses(self) -> list[float]:
-        """Return this replica's loss in the last step that had a batch."""
-        return [float(loss) for loss in self._losses.tensor()[-1:]]
-
     def losses(self) -> list[Tensor]:
         """Return this replica's losses in the steps of the epoch."""
         return [self._losses.tensor()]
 
     def _consensus_distance(self) -> float:
-        """Return the distance of the replicas from their mean."""
         return hvd.consensus_distance(self.model)
 
     def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        """Evaluate the mean of the replicas on the test set, and each of them if asked."""
         return self._evaluator.of_ranks(self.model, self.group, epoch, each, check)
 
     @contextmanager

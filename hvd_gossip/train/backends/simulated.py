@@ -106,7 +106,6 @@ class SimulatedBackend(Backend):
         self._clock = attach_clock(self.sim, config) if has_clock else None
 
     def describe_method(self) -> str:
-        """Return the start-up line of the method."""
         return self._describe(self.sim.method, spans_nodes=True)
 
     @property
@@ -197,22 +196,15 @@ class SimulatedBackend(Backend):
             return self.sim.unclipped_norms[0]
         return total_norm([view[0] for view in self.sim.gradients.views])
 
-    def newest_losses(self) -> list[float]:
-        """Return the losses of the last step, of the replicas that had a batch."""
-        pairs = zip(self._losses.tensor()[-1].tolist(), self._shards.lengths, strict=True) if self._losses else ()
-        return [loss for loss, length in pairs if len(self._losses) <= length]
-
     def losses(self) -> list[Tensor]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
         losses = self._losses.tensor()
         return [losses[:length, i] for i, length in enumerate(self._shards.lengths)]
 
     def _consensus_distance(self) -> float:
-        """Return the distance of the replicas from their mean."""
         return self.sim.stack.consensus_distance()
 
     def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        """Evaluate the mean of the replicas on the test set, and each of them if asked."""
         return self._evaluator.of_stack(self.sim.stack, epoch, each, check)
 
     @contextmanager
@@ -257,7 +249,6 @@ class SimulatedBackend(Backend):
         return bool(self._replacements)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue bit for bit where `state_dict` was taken."""
         numbers = state_dict.get("numbers", self._numbers)
         if len(numbers) < self.replicas and self._setup.config.on_failure == "replace":
             state_dict = self._with_new_replicas(state_dict, numbers)

@@ -102,10 +102,6 @@ class AsynchronousSimulation(SimulatedBackend):
     def _newest_loss(self) -> Tensor | None:
         return next((losses.tensor()[-1] for losses in self._epoch_losses if losses), None)
 
-    def newest_losses(self) -> list[float]:
-        """Return the newest loss of each replica that has finished a step of the epoch."""
-        return [float(losses.tensor()[-1]) for losses in self._epoch_losses if losses]
-
     def losses(self) -> list[Tensor]:
         """Return each replica's losses in the steps of the epoch that it has finished."""
         return [losses.tensor() for losses in self._epoch_losses]
@@ -124,7 +120,6 @@ class AsynchronousSimulation(SimulatedBackend):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue bit for bit where `state_dict` was taken."""
         self._events.load_state_dict(state_dict["events"])
         self._shards.set_random_states(state_dict["augmentation"])
         for passes, (epoch, position) in zip(self._passes, state_dict["passes"], strict=True):

@@ -245,7 +245,6 @@ def save_about(
     is_simulated: bool,
     method: Algorithm | None = None,
     extension_files: dict[str, str] | None = None,
-    allreduce_backend: str | None = None,
     **entries: Any,
 ) -> None:
     """Write about.json with some further entries, unless a run that is resumed has done so."""
@@ -282,9 +281,6 @@ def save_about(
         "machine": machine(),
         "started": date.today().isoformat(),
     }
-    if allreduce_backend:
-        # On GPUs, NCCL may have taken the place of the library in the configuration.
-        values["allreduce_backend"] = allreduce_backend
     write_about(folder, values)
 
 

@@ -10,13 +10,13 @@ import torch
 
 from hvd_gossip.tasks.base import Task
 from hvd_gossip.tasks.folder import find_folder
-from hvd_gossip.tasks.hmm import bayes_accuracy, phone_model
+from hvd_gossip.tasks.hmm import phone_model
 from hvd_gossip.tasks.kaldi import has_kaldi_files, kaldi_speech
 from hvd_gossip.tasks.recorded_speech import RECIPE, recorded_speech
 from hvd_gossip.tasks.recordings import find_recordings
-from hvd_gossip.tasks.speech import WINDOW_LENGTH, Windows, cut_windows, speech_task
+from hvd_gossip.tasks.speech import WINDOW_LENGTH, cut_windows, speech_task
 
-__all__ = ["acoustic", "best_accuracy"]
+__all__ = ["acoustic"]
 
 SPEECH = phone_model(phones=5, features=13, distance=0.5, seed=0)
 """The model that draws the bundled speech."""
@@ -30,7 +30,7 @@ def acoustic(
     """Load speech in windows of 21 frames, whose frames are classified.
 
     Without a folder, 40,000 + 4,000 windows are drawn from a hidden Markov model with five phones of three states.
-    `best_accuracy` tells how well they can be classified. They are the same every time.
+    They are the same every time.
 
     Args:
         folder: a folder of audio files with label files (.lab, .phn or .TextGrid), or a folder in Kaldi's format. The
@@ -59,38 +59,19 @@ def acoustic(
 
 def drawn_speech() -> Task:
     """Return the task of speech that is drawn from a hidden Markov model."""
-    train, test = draw_windows()
-    return speech_task(
-        "acoustic",
-        train,
-        test,
-        "blstm_small",
-        "drawn from a hidden Markov model; recipe and target: our own",
-        target=0.88,
-        labels=train.labels[:, WINDOW_LENGTH // 2],
-        groups=torch.arange(len(train)) // (UTTERANCE_LENGTH // WINDOW_LENGTH),
-        recipe=dataclasses.replace(RECIPE, epochs=5),
-    )
-
-
-def draw_windows() -> tuple[Windows, Windows]:
-    """Draw utterances, and return the windows of the training set and of the test set."""
     frames, states = SPEECH.draw(UTTERANCES, UTTERANCE_LENGTH, np.random.Generator(np.random.PCG64(1)))
     train, test = (
         cut_windows(frames[part].reshape(-1, frames.shape[-1]), states[part].flatten())
         for part in (slice(TEST_UTTERANCES, None), slice(TEST_UTTERANCES))
     )
-    return train, test
-
-
-def best_accuracy() -> float:
-    """Return the accuracy on the test set of the drawn speech that no model exceeds, except by chance.
-
-    It is the accuracy that the most probable state of each frame has on average, given the 21 frames of its window.
-
-    Example:
-        >>> round(best_accuracy(), 3)
-        0.908
-    """
-    _, test = draw_windows()
-    return bayes_accuracy(SPEECH, test.inputs.numpy())
+    return speech_task(
+        train,
+        test,
+        "blstm_small",
+        "drawn from a hidden Markov model; recipe and target: our own",
+        classes=len(SPEECH.initial),
+        target=0.88,
+        labels=train.labels[:, WINDOW_LENGTH // 2],
+        groups=torch.arange(len(train)) // (UTTERANCE_LENGTH // WINDOW_LENGTH),
+        recipe=dataclasses.replace(RECIPE, epochs=5),
+    )

@@ -65,7 +65,6 @@ def kaldi_speech(folder: Path, test: Sequence[str] = ()) -> Task:
         warnings.warn(message, stacklevel=2)
     speakers = entry.arrays["speakers"].tensor()
     return speech_task(
-        "acoustic",
         stored_windows(entry, TRAIN),
         stored_windows(entry, TEST),
         "blstm",

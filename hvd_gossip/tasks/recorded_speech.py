@@ -72,7 +72,6 @@ def recorded_speech(
 
     phones = tuple(entry.values["phones"])
     return speech_task(
-        "acoustic",
         stored_windows(entry, TRAIN),
         stored_windows(entry, TEST),
         "blstm_small",

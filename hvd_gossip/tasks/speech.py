@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from hvd_gossip.models import SPEECH_MODELS
@@ -99,34 +99,8 @@ def accuracy_for(chunks: Iterable[Tensor]) -> Metric:
     return Metric("accuracy", partial(correct_frames, frames=frames), unit="%", adapt=frame_accuracy_of)
 
 
-def speech_task(
-    name: str, train: Windows, test: Windows, model: str, source: str, classes: int | None = None, **more: Any
-) -> Task:
-    """Build a task of frame classification.
-
-    Args:
-        name: as in `Task`.
-        train: the training set.
-        test: the test set.
-        model: name of the default model.
-        source: as in `Task`.
-        classes: number of classes. By default, there is one for each label up to the largest one.
-        more: other attributes of `Task`.
-    """
-    if classes is None:
-        classes = 1 + int(max(train.labels.max(), test.labels.max()))
-    models = speech_models(train.inputs.shape[2], classes, model)
-    metric = frame_accuracy(test.labels)
-    return Task(name, train, test, models, source, loss=cross_entropy, metric=metric, **more)
-
-
-def speech_models(features: int, classes: int, default: str) -> Mapping[str, partial[nn.Module]]:
-    """Return constructors of all speech models, the default model first.
-
-    Args:
-        features: features of one frame.
-        classes: number of classes.
-        default: name of the model that comes first.
-    """
-    names = sorted(SPEECH_MODELS, key=lambda name: name != default)
-    return {name: partial(SPEECH_MODELS[name], features, classes) for name in names}
+def speech_task(train: Windows, test: Windows, model: str, source: str, classes: int, **more: Any) -> Task:
+    """Build the task `acoustic`, given the name of its default model and other attributes of `Task`."""
+    names = sorted(SPEECH_MODELS, key=lambda name: name != model)
+    models = {name: partial(SPEECH_MODELS[name], train.inputs.shape[2], classes) for name in names}
+    return Task("acoustic", train, test, models, source, cross_entropy, frame_accuracy(test.labels), **more)

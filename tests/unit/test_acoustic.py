@@ -9,11 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from best_classifier import bayes_accuracy, posteriors
 from torch import nn
 
 from hvd_gossip.tasks import Task, kaldi, load
-from hvd_gossip.tasks.acoustic import SPEECH, best_accuracy
-from hvd_gossip.tasks.hmm import HiddenMarkovModel, bayes_accuracy, phone_model, posteriors, stationary_distribution
+from hvd_gossip.tasks.acoustic import SPEECH
+from hvd_gossip.tasks.hmm import HiddenMarkovModel, phone_model, stationary_distribution
 from hvd_gossip.tasks.kaldi_tables import read_archive
 from hvd_gossip.tasks.mapped_arrays import ArrayStore
 from hvd_gossip.tasks.speech import PADDING, cross_entropy, cut_windows, frame_accuracy
@@ -101,7 +102,7 @@ def test_the_bundled_speech_is_the_same_every_time() -> None:
     assert one.labels is not None
     assert len(one.labels) == len(one.train)
     assert one.target is not None
-    assert one.target < best_accuracy()
+    assert one.target < round(bayes_accuracy(SPEECH, one.test.inputs.numpy()), 3) == 0.908
 
 
 @pytest.mark.parametrize("length", [0, 1, 20, 21, 22, 63, 100])

@@ -83,7 +83,7 @@ def test_accuracy_counts_the_frames_of_the_samples_that_are_held_out() -> None:
     short[:, 1:] = PADDING
     inputs = torch.zeros(10, 4, 2)
     held_out = hold_out(
-        speech_task("speech", Windows(inputs, short), Windows(inputs, labels), "blstm_small", ""), 0.5, 1
+        speech_task(Windows(inputs, short), Windows(inputs, labels), "blstm_small", "", 1 + int(labels.max())), 0.5, 1
     )
     outputs = torch.tensor([1.0, 0.0]).expand(5, 4, 2)
     assert held_out.metric.per_sample(outputs, held_out.test.__getitems__(list(range(5)))[1]).mean() == 1

@@ -30,8 +30,6 @@ MAX_SHIFT = 0.02
 SILENCE = "sil"
 """The phone of a TextGrid interval without text."""
 SAMPLE_RATES = (8000, 11_025, 16_000, 20_000, 22_050, 24_000, 32_000, 44_100, 48_000, 96_000)
-TIME_UNITS = {1: "seconds", 100: "frames of 10 ms", 1000: "milliseconds", 10**6: "microseconds", 10**7: "100 ns"}
-"""Names of units, by the number of them in a second."""
 UNIT_TOLERANCE = 0.04
 """Less than half the difference between the closest sample rates."""
 STATE = re.compile(r"(?P<phone>.*?)(?:(?:^|_)s(?:tate)?_?\d{1,2}|\[\d{1,2}\])")
@@ -75,9 +73,9 @@ def read_segments(path: Path, audio: AudioHeader, tier: str | None = None) -> li
         units_per_second = audio.sample_rate
     else:
         segments, units_per_second = parse_lab(path, numbered_lines(path), audio.duration)
-    segments = in_seconds(segments, units_per_second)
+    segments = [row._replace(start=row.start / units_per_second, end=row.end / units_per_second) for row in segments]
     check_order(path, segments)
-    check_length(path, segments, audio, units_per_second)
+    check_length(path, segments, audio)
     return segments
 
 
@@ -93,17 +91,13 @@ def is_transcript(path: Path) -> bool:
 
 def has_times(lines: Collection[str]) -> bool:
     """Return whether lines hold times, even in columns that no format has. A transcript may contain numbers too."""
-    if any(map(begins_with_times, lines)):
+    # The first two words are numbers, in any notation.
+    if any(re.match(r"\s*[-+.]?\d[\d.,eE+-]*[\s,;]+[-+.]?\d", line) for line in lines):
         return True
     if len(lines) < 2:
         return False
     counts = [sum(map(is_number, line.split())) for line in lines]
     return all(count and len(line.split()) <= 2 * count for count, line in zip(counts, lines, strict=True))
-
-
-def begins_with_times(line: str) -> bool:
-    """Return whether the first two words of a line are numbers, in any notation."""
-    return re.match(r"\s*[-+.]?\d[\d.,eE+-]*[\s,;]+[-+.]?\d", line) is not None
 
 
 def numbered_lines(path: Path) -> dict[int, str]:
@@ -231,14 +225,6 @@ def without_context(segments: list[Segment]) -> list[Segment]:
     return [segment._replace(phone=phone) for segment, phone in zip(segments, phones, strict=True)]
 
 
-def in_seconds(segments: list[Segment], units_per_second: int) -> list[Segment]:
-    """Convert the times of segments to seconds."""
-    return [
-        segment._replace(start=segment.start / units_per_second, end=segment.end / units_per_second)
-        for segment in segments
-    ]
-
-
 def read_textgrid(path: Path, audio: AudioHeader, tier: str | None) -> list[Segment]:
     """Read and check the segments of one tier of a TextGrid."""
     tiers = read_tiers(path)
@@ -249,7 +235,7 @@ def read_textgrid(path: Path, audio: AudioHeader, tier: str | None) -> list[Segm
     ]
     check_order(path, segments)
     check_shift(path, segments, audio)
-    check_length(path, segments, audio, 1)
+    check_length(path, segments, audio)
     others = speech_of_others(tiers, chosen)
     return [part for segment in segments for part in without_speech(segment, others)]
 
@@ -294,32 +280,24 @@ def check_order(path: Path, segments: list[Segment]) -> None:
         previous_end = end
 
 
-def check_length(path: Path, segments: list[Segment], audio: AudioHeader, units_per_second: int) -> None:
+def check_length(path: Path, segments: list[Segment], audio: AudioHeader) -> None:
     """Check that the labels end in the second half of the recording. A wrong file or time unit rarely does."""
     if not segments:
         raise ValueError(f"{path} contains no labels. Add them, or remove the file.")
     end = segments[-1].end
     if audio.duration / 2 <= end <= audio.duration + TOLERANCE:
         return
-    unit = fitting_unit(end * units_per_second, audio.duration)
-    is_phn = path.suffix.lower() == ".phn"
-    if is_phn and unit in SAMPLE_RATES:
-        advice = f"If the audio was resampled, restore its sample rate of {unit:,} Hz or rescale the labels."
-    elif unit is not None:
-        name = TIME_UNITS.get(unit, f"samples at {unit:,} Hz")
-        advice = f"Its time unit seems to be {name}. Convert the times to {'samples' if is_phn else 'seconds'}."
+    rate = fitting_rate(end * audio.sample_rate, audio.duration)
+    if path.suffix.lower() == ".phn" and rate:
+        advice = f"If the audio was resampled, restore its sample rate of {rate:,} Hz or rescale the labels."
     else:
-        advice = "Check that the files belong together and are complete."
+        advice = "Check the time unit, and that the files belong together and are complete."
     raise ValueError(f"{path} ends at {end:g} s, but its recording lasts {audio.duration:g} s. {advice}")
 
 
-def fitting_unit(end: float, duration: float) -> int | None:
-    """Return the usual number of time units per second with which labels end where their recording does, if any."""
-    for unit in SAMPLE_RATES:
-        if math.isclose(end / unit, duration, rel_tol=UNIT_TOLERANCE):
-            return unit
-    # These units are far apart, so they can be recognized even if the end of the recording has no label.
-    return next((unit for unit in TIME_UNITS if 0.6 * duration < end / unit < 1.1 * duration), None)
+def fitting_rate(end: float, duration: float) -> int | None:
+    """Return the usual sample rate at which labels that count samples end where their recording does, if any."""
+    return next((rate for rate in SAMPLE_RATES if math.isclose(end / rate, duration, rel_tol=UNIT_TOLERANCE)), None)
 
 
 def check_sample_rates(ends: Mapping[Path, tuple[float, AudioHeader]]) -> None:
@@ -331,13 +309,13 @@ def check_sample_rates(ends: Mapping[Path, tuple[float, AudioHeader]]) -> None:
         ends: for each .phn file, the end of its last label in seconds and the header of its recording.
     """
     rates = {
-        path: (audio.sample_rate, fitting_unit(end * audio.sample_rate, audio.duration))
+        path: (audio.sample_rate, fitting_rate(end * audio.sample_rate, audio.duration))
         for path, (end, audio) in ends.items()
     }
     totals = Counter(actual for actual, _ in rates.values())
     pairs = Counter(rates.values())
     for path, (actual, fitting) in rates.items():
-        is_other = fitting in SAMPLE_RATES and not math.isclose(fitting, actual, rel_tol=UNIT_TOLERANCE)
+        is_other = fitting and not math.isclose(fitting, actual, rel_tol=UNIT_TOLERANCE)
         if is_other and pairs[actual, fitting] > 0.75 * totals[actual]:
             raise ValueError(
                 f"{path} seems to count samples at {fitting:,} Hz, but its recording has a sample rate of {actual:,} "

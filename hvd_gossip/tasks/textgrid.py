@@ -1,16 +1,16 @@
 """Praat's TextGrid files, in the long, short and chronological text formats.
 
 Praat reads such a file as a sequence of numbers, quoted strings and flags, and skips all other words. This module does
-the same. The Python libraries for TextGrids expect one layout of lines instead, and reject or misread valid files.
+the same. praatio expects one layout of lines instead: it rejects times with an exponent, and drops minus signs.
 """
 
 from __future__ import annotations
 
 import fnmatch
-import math
 import re
 import unicodedata
 from bisect import bisect
+from collections import deque
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,29 +54,17 @@ class Values:
 
     def __init__(self, path: Path, text: str) -> None:
         self._path = path
-        self._text = text
-        self._values = [word for word in WORD.finditer(text) if word["value"]]
-        self._taken = 0
-
-    def has_more(self) -> bool:
-        """Return whether a value is left."""
-        return self._taken < len(self._values)
+        self.left = deque(word for word in WORD.finditer(text) if word["value"])
 
     def take(self, expected: str, pattern: str) -> str:
         """Return the next value, which must match a pattern."""
-        if not self.has_more():
+        if not self.left:
             raise ValueError(f"{self._path} ends where {expected} should follow. Restore the complete file.")
-        self._taken += 1
-        value = self._values[self._taken - 1][0]
-        if not re.fullmatch(pattern, value, re.DOTALL):
-            raise self.error(expected)
-        return value
-
-    def error(self, expected: str) -> ValueError:
-        """Return the error for the value that was taken last."""
-        value = self._values[self._taken - 1]
-        line = 1 + self._text.count("\n", 0, value.start())
-        return ValueError(f"{self._path}, line {line}: expected {expected}, but got {value[0][:80]!r}.")
+        value = self.left.popleft()
+        if not re.fullmatch(pattern, value[0], re.DOTALL):
+            line = 1 + value.string.count("\n", 0, value.start())
+            raise ValueError(f"{self._path}, line {line}: expected {expected}, but got {value[0][:80]!r}.")
+        return value[0]
 
     def string(self) -> str:
         """Return the next string, in which two quotation marks stand for one."""
@@ -87,17 +75,8 @@ class Values:
         return int(self.take("a whole number", r"\+?\d{1,9}"))
 
     def time(self) -> float:
-        """Return the next time. Praat also accepts fractions and percentages."""
-        expected = "a time such as 0.25"
-        word = self.take(expected, ".*")
-        numerator, _, denominator = word.replace("%", "/100").partition("/")
-        try:
-            seconds = float(numerator) / float(denominator or 1)
-        except (ValueError, ZeroDivisionError):
-            raise self.error(expected) from None
-        if not math.isfinite(seconds):
-            raise self.error(expected)
-        return seconds
+        """Return the next time."""
+        return float(self.take("a time such as 0.25", r"[-+]?(\d{1,20}(\.\d*)?|\.\d+)([eE][-+]?0?\d\d?)?"))
 
     def skip_time_range(self) -> None:
         """Skip the start and the end of a TextGrid or a tier."""
@@ -130,8 +109,7 @@ def parse_by_tier(values: Values) -> list[Tier]:
     values.string()
     values.string()
     values.skip_time_range()
-    if values.take("<exists>", "<exists>|<absent>") == "<absent>":
-        return []
+    values.take("<exists>", "<exists>")
     tiers = []
     for _ in range(values.count()):
         tier = parse_tier_header(values)
@@ -146,11 +124,9 @@ def parse_chronological(values: Values) -> list[Tier]:
     values.string()
     values.skip_time_range()
     tiers = [parse_tier_header(values) for _ in range(values.count())]
-    while values.has_more():
-        number = values.count()
-        if not 1 <= number <= len(tiers):
-            raise values.error(f"a tier number from 1 to {len(tiers)}")
-        parse_entry(values, tiers[number - 1])
+    numbers = "|".join(str(number + 1) for number in range(len(tiers)))
+    while values.left:
+        parse_entry(values, tiers[int(values.take("the number of a tier", numbers)) - 1])
     return tiers
 
 

@@ -117,7 +117,7 @@ def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
         ("a.TextGrid", grid(phones=[(0.09, 0.59, "a")]), " starts at 0.09 s and ends at 0.59 s, but its recording"),
         ("a.TextGrid", grid(phones=[(7, 7.5, "a")]), " starts at 7 s"),
         ("a.lab", "0 0.2 s2\n0.2 0.5 s3", ", line 1: 's2' is an HMM state"),
-        ("a.lab", "0 500 a", " ends at 5e-05 s, but its recording lasts 0.5 s. Its time unit seems to be milliseconds"),
+        ("a.lab", "0 500 a", " ends at 5e-05 s, but its recording lasts 0.5 s. Check the time unit"),
         ("a.lab", "#\n0.2 125 a\n\n0,5 125 i", ", line 4: expected END COLOR PHONE"),
         ("a.lab", "#\nnan 125 a", ", line 2: expected END COLOR PHONE"),
         ("a.lab", "#\n0.4 125 a\n0.3 125 i", ", line 3: 'i' ends at 0.3 s, before its start at 0.4 s"),

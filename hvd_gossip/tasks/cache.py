@@ -44,7 +44,7 @@ class Entry(NamedTuple):
 
 def cache_folder() -> Path:
     """Return the folder of the cache."""
-    return user_cache_path("hvd_gossip") / "features"
+    return user_cache_path("hvd_gossip").expanduser() / "features"
 
 
 def file_stamps(folder: Path, paths: Iterable[Path]) -> str:

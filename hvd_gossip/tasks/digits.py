@@ -20,16 +20,14 @@ def digits(folder: str | None = None) -> Task:
         folder: None; scikit-learn contains the data.
 
     Raises:
-        ValueError: a folder was named, or scikit-learn is not installed.
+        ValueError: a folder was named.
 
     Source: Alpaydin and Kaynak, Optical Recognition of Handwritten Digits (1998), doi:10.24432/C50P49; the recipe and
     the target are our own.
     """
+    from sklearn.datasets import load_digits
+
     check_unused("digits", folder)
-    try:
-        from sklearn.datasets import load_digits
-    except ModuleNotFoundError as error:
-        raise ValueError("Task 'digits' requires scikit-learn. Run: pip install scikit-learn") from error
     pixels, labels = load_digits(return_X_y=True)
     order = np.random.Generator(np.random.PCG64(0)).permutation(len(labels))
     pixels, labels = pixels[order].reshape(-1, 1, 8, 8) / 16.0, labels[order]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from io import BufferedIOBase
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +10,7 @@ import numpy as np
 from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes
 from hvd_gossip.tasks.folder import find_folder, find_place
-from hvd_gossip.tasks.images import image_task, labels_are_valid, normalize_pair
+from hvd_gossip.tasks.images import image_task, normalize_pair
 from hvd_gossip.utils.text_files import open_bytes
 
 __all__ = ["FILES", "fashion_mnist", "read_idx"]
@@ -61,40 +60,14 @@ def fashion_mnist(folder: str | None = None) -> Task:
 
 
 def check_pair(path: Path, pixels: np.ndarray, labels: np.ndarray) -> None:
-    """Check that images and labels belong together.
-
-    Args:
-        path: file of the images, for the error message.
-        pixels: of shape [samples, height, width].
-        labels: of shape [samples].
-
-    Raises:
-        ValueError: the shapes or counts do not fit, or a label is none of the ten classes.
-    """
+    """Check that there is one label from 0 to 9 for each image in a file."""
     if not pixels.size:
         raise ValueError(f"{path} contains no images.")
-    if pixels.ndim != 3 or labels.ndim != 1 or not labels_are_valid(pixels, labels, 10):
+    if pixels.ndim != 3 or labels.ndim != 1 or len(pixels) != len(labels) or labels.max() >= 10:
         raise ValueError(
             f"{path}: expected one label from 0 to 9 per image, but got images of shape {pixels.shape} and labels of "
             f"shape {labels.shape} up to {labels.max(initial=0)}."
         )
-
-
-def read_idx(path: Path) -> np.ndarray:
-    """Read an IDX file of unsigned bytes.
-
-    Args:
-        path: the file, which may also be there with .gz at its end.
-
-    Returns:
-        A uint8 array of the shape that the file's header gives.
-
-    Raises:
-        ValueError: the file is missing, is not an IDX file of unsigned bytes, is truncated, or is too large.
-    """
-    path = find_file(path)
-    with open_bytes(path) as file:
-        return parse_idx(file, path)
 
 
 def find_file(path: Path) -> Path:
@@ -106,18 +79,24 @@ def find_file(path: Path) -> Path:
     raise ValueError(f"{path} is missing, and so is {path.name}.gz. The folder must contain the four IDX files.")
 
 
-def parse_idx(file: BufferedIOBase, path: Path) -> np.ndarray:
-    """Return the array in an open IDX file, of which no more is read than its header announces."""
-    # Two zeros, 8 for unsigned bytes, the number of dimensions, and each dimension as a big-endian integer.
-    start = file.read(4)
-    if start[:3] != b"\x00\x00\x08" or len(start) < 4:
-        raise ValueError(f"{path} is damaged or is not an IDX file of unsigned bytes: it starts with {start!r}")
-    if len(header := file.read(4 * start[3])) < 4 * start[3]:
-        raise ValueError(f"{path} is truncated inside its header")
-    shape = np.frombuffer(header, ">u4").tolist()
-    if (size := math.prod(shape)) > MAX_BYTES:
-        raise ValueError(f"{path} declares the shape {shape}, which exceeds the limit of {MAX_BYTES:,} bytes.")
-    if len(data := file.read(size + 1)) != size:
-        count = len(data) if len(data) < size else f"more than {size}"
-        raise ValueError(f"{path} is damaged: it contains {count} bytes of data, but its header says {size}.")
+def read_idx(path: Path) -> np.ndarray:
+    """Return the uint8 array in an IDX file, of which no more is read than its header announces.
+
+    Raises:
+        ValueError: the file is missing, is not an IDX file of unsigned bytes, is truncated, or is too large.
+    """
+    path = find_file(path)
+    with open_bytes(path) as file:
+        # Two zeros, 8 for unsigned bytes, the number of dimensions, and each dimension as a big-endian integer.
+        start = file.read(4)
+        if start[:3] != b"\x00\x00\x08" or len(start) < 4:
+            raise ValueError(f"{path} is damaged or is not an IDX file of unsigned bytes: it starts with {start!r}")
+        if len(header := file.read(4 * start[3])) < 4 * start[3]:
+            raise ValueError(f"{path} is truncated inside its header")
+        shape = np.frombuffer(header, ">u4").tolist()
+        if (size := math.prod(shape)) > MAX_BYTES:
+            raise ValueError(f"{path} declares the shape {shape}, which exceeds the limit of {MAX_BYTES:,} bytes.")
+        if len(data := file.read(size + 1)) != size:
+            count = len(data) if len(data) < size else f"more than {size}"
+            raise ValueError(f"{path} is damaged: it contains {count} bytes of data, but its header says {size}.")
     return np.frombuffer(data, np.uint8).reshape(shape)

@@ -16,7 +16,6 @@ __all__ = [
     "check_few",
     "check_unused",
     "entries",
-    "files_below",
     "find_folder",
     "find_place",
     "is_litter",
@@ -55,13 +54,8 @@ def entries(folder: Path) -> list[os.DirEntry[str]]:
         return sorted((entry for entry in found if not is_litter(entry.name)), key=lambda entry: entry.name)
 
 
-def files_below(folder: Path) -> Iterator[Path]:
-    """Yield the files in a folder and in all folders below it; links are followed."""
-    return map(folder.joinpath, names_below(folder))
-
-
 def names_below(folder: Path, prefix: str = "", depth: int = 0) -> Iterator[str]:
-    """Yield the relative paths of `files_below` as strings, which is several times as fast."""
+    """Yield the relative paths of the files in a folder and below it, as strings for speed. Links are followed."""
     if depth > MAX_DEPTH:
         raise ValueError(f"{folder} is nested deeper than the limit of {MAX_DEPTH} folders.")
     for entry in entries(folder):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks.libraries import require
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -28,11 +29,8 @@ def image_suffixes() -> dict[str, str]:
     Raises:
         ValueError: Pillow is not installed.
     """
-    try:
-        from PIL.Image import registered_extensions
-    except ImportError as error:
-        raise ValueError("Task 'imagenet' requires Pillow. Run: pip install pillow") from error
-    return {suffix: name for suffix, name in registered_extensions().items() if name in FORMATS}
+    extensions = require("PIL.Image", "Task 'imagenet'", "pillow").registered_extensions()
+    return {suffix: name for suffix, name in extensions.items() if name in FORMATS}
 
 
 @contextlib.contextmanager

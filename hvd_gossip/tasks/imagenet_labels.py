@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import io
 import re
 import tarfile
@@ -96,8 +95,8 @@ def parse_synsets(content: bytes, devkit: Path) -> dict[str, str]:
 
 def read_kaggle_table(path: Path) -> dict[str, str]:
     """Return the labels in Kaggle's table, which gives a WordNet ID and four coordinates for each object."""
-    lines = read_lines(path, csv.field_size_limit())
-    rows = ((number, split_cells(line)) for number, line in lines)
+    # Spreadsheets may separate cells with semicolons or tabs. No cell contains one of these, or a quote.
+    rows = ((number, [cell.strip('" ') for cell in re.split("[,;\t]", line)]) for number, line in read_lines(path))
     filled = ((number, cells) for number, cells in rows if any(cells))
     _, header = next(filled, (0, []))
     names = [name.lower() for name in header]
@@ -120,9 +119,3 @@ def read_kaggle_table(path: Path) -> dict[str, str]:
             )
         labels[image] = classes.pop()
     return labels
-
-
-def split_cells(line: str) -> list[str]:
-    """Return the cells of a row. Spreadsheets may separate them with semicolons or tabs, which no cell contains."""
-    (cells,) = csv.reader([re.sub(r"[;\t]", ",", line)])
-    return [cell.strip() for cell in cells]

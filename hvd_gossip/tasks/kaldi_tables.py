@@ -14,6 +14,7 @@ from typing import BinaryIO
 import numpy as np
 
 from hvd_gossip.tasks.cache import cached, file_stamps
+from hvd_gossip.tasks.libraries import require
 from hvd_gossip.utils.text_files import MAX_LINE, read_lines
 
 __all__ = ["read_archive", "read_rows", "table_files"]
@@ -41,10 +42,7 @@ def read_archive(folder: Path, name: str) -> Iterator[tuple[str, np.ndarray]]:
     Raises:
         ValueError: both files are missing, one is damaged, or kaldiio is not installed.
     """
-    try:
-        import kaldiio  # noqa: F401
-    except ImportError as error:
-        raise ValueError("Reading Kaldi files requires kaldiio. Run: pip install kaldiio") from error
+    require("kaldiio", "Reading Kaldi files")
     index, archive = folder / f"{name}.scp", folder / f"{name}.ark"
     if index.exists():
         return read_index(index)

@@ -8,17 +8,18 @@ from types import ModuleType
 __all__ = ["require"]
 
 
-def require(module: str, purpose: str) -> ModuleType:
+def require(module: str, purpose: str, package: str = "") -> ModuleType:
     """Import a module of an optional library.
 
     Args:
         module: the full name of the module.
         purpose: what needs the library, as the subject of the error message.
+        package: its name for pip, if that is not the name of the module.
 
     Raises:
         ValueError: the library is not installed, or cannot load its compiled code.
     """
-    package = module.partition(".")[0].replace("_", "-")
+    package = package or module.replace("_", "-")
     try:
         return importlib.import_module(module)
     except ImportError as error:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from hvd_gossip.tasks.folder import check_few, files_below, refuse, warn_of
+from hvd_gossip.tasks.folder import check_few, names_below, refuse, warn_of
 from hvd_gossip.tasks.phone_labels import LABEL_SUFFIXES, is_transcript
 
 __all__ = ["Recording", "find_recordings"]
@@ -140,10 +140,9 @@ def find_label_folder(folder: Path, name: str) -> Path:
 
 def speech_files(folder: Path) -> list[Path]:
     """Return the relative paths of all audio and label files."""
-    depth = len(folder.parts)
     suffixes = {*AUDIO_SUFFIXES, *OTHER_AUDIO_SUFFIXES, *LABEL_SUFFIXES}
     try:
-        return [Path(*path.parts[depth:]) for path in files_below(folder) if path.suffix.lower() in suffixes]
+        return [path for path in map(Path, names_below(folder)) if path.suffix.lower() in suffixes]
     except OSError as error:
         raise ValueError(f"{error.filename} cannot be read: {error.strerror}") from error
 

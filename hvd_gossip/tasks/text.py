@@ -138,18 +138,7 @@ PERPLEXITY = Metric("perplexity", sequence_cross_entropy, finish=exponential, hi
 def language_task(
     name: str, train: Tokens, test: Tokens, words: int, source: str, *, width: int, dropout: float, **more: Any
 ) -> Task:
-    """Build a language modeling task for models of two layers.
-
-    Args:
-        name: as in `Task`.
-        train: the training set.
-        test: the test set.
-        words: size of the vocabulary.
-        source: as in `Task`.
-        width: size of the embedding and of the hidden state.
-        dropout: probability of dropout.
-        more: other attributes of `Task`.
-    """
+    """Build a task for models of two layers, given the size of its vocabulary and other attributes of `Task`."""
     models = {key: partial(model, words, width, 2, dropout) for key, model in TEXT_MODELS.items()}
     models["lstm_small"] = partial(lstm_small, words)
     passages = torch.arange(len(train)) // PASSAGE_LENGTH

@@ -72,18 +72,14 @@ def load(name: str, folder: str | None = None) -> Task:
     for part in parts:
         title = f"task {name}, {SETS[part]}"
         sets[part] = UserSamples(Origin(path, folder, part), title, (getattr(task, part), task.collate_fn))
-        _, targets = sets[part].__getitems__(first_indices(sets[part]))
+        # Two samples could pass for the inputs and targets of a batch.
+        _, targets = sets[part].__getitems__(list(range(min(3, len(sets[part])))))
         if part == "test" and is_dict_batch(targets) and task.test_batch_size is None:
             # The logits of a language model for 128 sequences would fill a GPU.
             task = dataclasses.replace(task, test_batch_size=task.recipe.batch_size)
     if task.augment is not None and task.recipe.seed_batches and not can_pickle(task.augment):
         task = dataclasses.replace(task, augment=UserAugment(Origin(path, folder, "augment"), task.augment))
     return dataclasses.replace(task, files=files, **sets)
-
-
-def first_indices(dataset: Any) -> list[int]:
-    """Return three samples to try. Two could pass for the inputs and targets of a batch."""
-    return list(range(min(3, len(dataset))))
 
 
 def may_draw_numbers(samples: Any) -> bool:
@@ -125,9 +121,6 @@ def check_kinds(task: Task) -> None:
         raise SampleError("models must map names to functions that build a model: {'linear': lambda: nn.Linear(1, 1)}")
     if not isinstance(task.recipe, Recipe):
         raise SampleError(f"recipe must be an hvd_gossip.tasks.Recipe, but got {type(task.recipe).__name__}.")
-    for name in ("epochs", "batch_size", "accumulation"):
-        if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
-            raise SampleError(f"recipe.{name} must be a positive integer, but got {value!r}.")
     for name in ("collate_fn", "optimizer", "scheduler", "log"):
         if (value := getattr(task, name)) is not None and not callable(value):
             raise SampleError(f"{name} must be a function or None, but got {type(value).__name__}.")
@@ -135,8 +128,12 @@ def check_kinds(task: Task) -> None:
         raise SampleError(f"batch_weight must be an hvd_gossip.tasks.BatchWeight, but got {task.batch_weight!r}.")
     if not callable(task.test_loss) and task.test_loss not in (None, "same"):
         raise SampleError(f"test_loss must be a function or None, but got {task.test_loss!r}.")
-    if (size := task.test_batch_size) is not None and (not isinstance(size, int) or size < 1):
-        raise SampleError(f"test_batch_size must be a positive integer or None, but got {size!r}.")
+    counts = {"test_batch_size": task.test_batch_size, "recipe.max_global_batch": task.recipe.max_global_batch}
+    counts = {name: value for name, value in counts.items() if value is not None}
+    counts |= {f"recipe.{name}": getattr(task.recipe, name) for name in ("epochs", "batch_size", "accumulation")}
+    for name, value in counts.items():
+        if not isinstance(value, int | np.integer) or value < 1:
+            raise SampleError(f"{name} must be a positive integer, but got {value!r}.")
     check_settings(task.recipe)
     check_by_model(task.recipe)
 
@@ -167,9 +164,6 @@ def check_settings(recipe: Recipe) -> None:
     for name in ("workers", "steps_per_epoch"):
         if not isinstance(value := getattr(recipe, name), int | np.integer) or value < 0:
             raise SampleError(f"recipe.{name} must be an integer of at least 0, but got {value!r}.")
-    limit = recipe.max_global_batch
-    if limit is not None and (not isinstance(limit, int | np.integer) or limit < 1):
-        raise SampleError(f"recipe.max_global_batch must be a positive integer or None, but got {limit!r}.")
 
 
 def with_plain_values(task: Task) -> Task:

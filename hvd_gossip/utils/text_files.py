@@ -31,7 +31,7 @@ def open_bytes(path: Path) -> Iterator[BufferedReader]:
     try:
         # Given a descriptor, xopen goes by the content. Browsers unpack downloads and keep their suffixes.
         with os.fdopen(os.open(path, os.O_RDONLY), "rb") as raw, xopen(raw, "rb", threads=0) as file:
-            yield BufferedReader(file)  # type: ignore[type-var]
+            yield BufferedReader(file)  # type: ignore[arg-type]
     except ValueError:
         raise
     except Exception as error:  # Each compression has its own errors.

@@ -98,7 +98,7 @@ def test_weights_on_some_lines_alone_are_refused(write_edges: Any) -> None:
         (("0 1", "2 3"), 4, "is not connected: replicas 0 and 2 never exchange information"),
         ((",0,1", "0,0,1"), 2, "line 2 is '0,0,1', expected SOURCE DESTINATION [WEIGHT] in the same columns"),
         (("0,1", "#REF!,1"), 2, "line 2 is '#REF!,1'"),
-        (("source,target,weight", "0,1,", "1,2,0.5"), 3, "line 2 is '0,1,', expected a weight"),
+        (("source,target,weight", "0,1,", "1,2,0.5"), 3, "an edge has no weight (line 2)"),
         (("id,a,b", "0,0,1"), 2, "line 1 is 'id,a,b'"),
         (("source,target", "0,0,1"), 2, "expected only the columns that line 1 names"),
         (("0 1 {'weight': sqrt(0.25)}",), 2, "line 1 is"),

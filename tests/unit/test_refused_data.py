@@ -44,8 +44,11 @@ def test_the_run_resumes_after_the_conversion(config):
     assert json.loads(Path("run/merged.json").read_text())["perplexity"] == pytest.approx(1.292885, rel=1e-4)
 
 
-def test_the_run_does_not_resume_on_another_split(config):
+@pytest.mark.parametrize(
+    ("name", "message"), [("dev.txt", "the test set is now dev.txt"), ("b.txt", "the test set is now a.txt b.txt")]
+)
+def test_the_run_does_not_resume_on_another_split(config, name, message):
     convert()
-    Path("text/dev.txt").write_text("café 1 €\n" * 10, "utf-8")
-    with pytest.raises(ValueError, match="the test set is now dev.txt"):
+    Path("text", name).write_text("café 1 €\n" * 10, "utf-8")
+    with pytest.raises(ValueError, match=message):
         simulate(config)

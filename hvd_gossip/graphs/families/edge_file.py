@@ -148,14 +148,11 @@ def read_edges(path: str, n: int, directed: bool, needs_weights: bool) -> Edges:
     """
     _check_index(path, n, needs_weights)
     has_warned = False
-    first_empty = None
     rows, columns, weights, numbers = array("q"), array("q"), array("d"), array("q")
     for line, cells in _ordered_cells(path, directed):
         source, destination, weight = _numbers(line, cells)
         columns.append(_rank(line, source, n))
         rows.append(_rank(line, destination, n))
-        if weight is None and len(cells) == 3:
-            first_empty = first_empty or line
         if needs_weights and weight is not None and not 0 <= weight < math.inf:
             raise line.error(EXPECTED_WEIGHT)
         weights.append(math.nan if weight is None else weight)
@@ -163,9 +160,6 @@ def read_edges(path: str, n: int, directed: bool, needs_weights: bool) -> Edges:
         if line.attributes and not has_warned and (others := _attributes(line.attributes)[1]):
             warnings.warn(f"{path}, line {line.number}: ignoring the attributes {others}", stacklevel=2)
             has_warned = True
-    # A column that is empty throughout is no column.
-    if needs_weights and first_empty and not np.isnan(weights).all():
-        raise first_empty.error(EXPECTED_WEIGHT)
     return Edges(np.asarray(rows), np.asarray(columns), np.asarray(weights), np.asarray(numbers))
 
 

@@ -102,10 +102,10 @@ def shorten_signature(
     return signature, returns
 
 
-def skip_field(app: Sphinx, kind: str, name: str, value: Any, skip: bool, options: Any) -> bool | None:
-    """Leave out fields of named tuples and other classes, which the section Attributes describes."""
-    is_described = kind == "class" and (isinstance(value, type) or type(value).__name__ == "_tuplegetter")
-    return True if is_described else None
+def skip_unnamed_member(app: Sphinx, kind: str, name: str, value: Any, skip: bool, options: Any) -> bool | None:
+    """Show only those members of a class that its page names, also inside `automodule`."""
+    is_named = isinstance(options.members, list) and name in options.members
+    return True if kind == "class" and not is_named else None
 
 
 def hide_old_keywords(app: Sphinx, value: Any, is_bound: bool) -> None:
@@ -118,6 +118,6 @@ def setup(app: Sphinx) -> None:
     """Connect the functions above."""
     app.connect("autodoc-before-process-signature", hide_old_keywords, priority=100)
     app.connect("autodoc-process-signature", shorten_signature)
-    app.connect("autodoc-skip-member", skip_field)
+    app.connect("autodoc-skip-member", skip_unnamed_member)
     app.connect("include-read", link_pages)
     app.connect("html-page-context", describe_page)

@@ -58,7 +58,6 @@ __all__ = [
     "current_scale",
     "disable_dynamo",
     "end_batch",
-    "event_file_writer",
     "find_data_parallel",
     "has_averaged",
     "has_step_hooks",
@@ -190,11 +189,6 @@ def local_tensors(values: Collection[Any]) -> Iterator[Any]:
 def is_fsdp1_parameter(tensor: Tensor) -> bool:
     """Return whether `FullyShardedDataParallel` manages a parameter."""
     return getattr(tensor, "_fsdp_flattened", False)
-
-
-def event_file_writer(writer: Any) -> Any:
-    """Return the object by which a `SummaryWriter` writes its events."""
-    return writer._get_file_writer()
 
 
 # Dynamo and torch.func. The functions of `torch.compiler` would import Dynamo, which takes seconds.

@@ -18,7 +18,7 @@ from hvd_gossip.comm.transport import base
 from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
-from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.traffic import Traffic, ring_share
 from hvd_gossip.utils.profiling import profiled
 from hvd_gossip.utils.tensors import as_array, buckets_of
 
@@ -238,4 +238,4 @@ def mean_buffers(
                 mean_(world, buffer, operation=STEP)
             else:
                 reduce(buffer, index)
-            traffic.count_allreduce(as_real(buffer), world.size, compression)
+            traffic.count_allreduce(as_real(buffer), world.size, compression, ring_share(world.node_of))

@@ -14,7 +14,7 @@ from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.dbench.step_costs import TRAFFIC_OPTIONS, step_costs
+from hvd_gossip.dbench.step_costs import ADAPTIVE_TRAFFIC, TRAFFIC_OPTIONS, step_costs
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.sim.compute_times import ComputeTimes
@@ -52,6 +52,8 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
         if described == run.config["clock"] and "modelled_seconds" in run.records[0]:
             timed.append(run)
             continue
+        nodes = run.config["clock"]["ranks_per_node"] if run.is_modelled else None
+        has_other_nodes = clock.get("ranks_per_node", nodes) != nodes
         info = run.info | {"retimed": described != run.config["clock"]}
         run = dataclasses.replace(run, config={**run.config, "clock": described}, info=info)
         if clock:
@@ -59,6 +61,9 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
         elapsed, remarks = model_times(run)
         notes += remarks
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
+        if has_other_nodes:
+            # Other edges would cross between these nodes.
+            records = [record | {"inter_node_bytes_per_step": None} for record in records]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))
 
@@ -68,6 +73,8 @@ def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
     # A user's own algorithm may be unknown here, and its runs are then named by their spec string.
     name = run.config["algorithm"]
     try:
+        if run.config["failures"]:
+            raise ValueError("the clock does not model failures")
         config = timed_options(run)
         name = run.label
         if not (parameters := run.info.get("parameters")):
@@ -75,10 +82,12 @@ def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
         costs = step_costs(config, parameters, int(run.steps[0]), run.records)
     except ValueError as error:
         reason, is_unknown = UNKNOWN_NAME.subn(r"\1 is not registered", str(error))
-        advice = "Give its file to report with --extension" if is_unknown else "Simulate it with the --clock options"
-        note = f"{name}: no modeled time, because {reason}. {advice}."
+        advice = " Give its file to report with --extension." if is_unknown else ""
+        if reason == ADAPTIVE_TRAFFIC and not run.config["fit_to_link"]:
+            advice = " Simulate it with the --clock options."
+        note = f"{name}: no modeled time, because {reason.rstrip('.')}.{advice}"
         return [None] * len(run.records), [note]
-    elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
+    elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs]).tolist()
     return elapsed, [f"{name}: {doubt}" for doubt in doubts(run, config)]
 
 
@@ -164,7 +173,8 @@ def timed_options(run: Run) -> TrainConfig:
     Raises:
         ValueError: its algorithm is not registered.
     """
-    options = {name: run.config[name] for name in (*TRAFFIC_OPTIONS, "epochs")}
+    options = {name: run.config[name] for name in TRAFFIC_OPTIONS}
+    options["epochs"] = len(run.records)
     options["optimizer"] = OptimizerConfig(**known_options(OptimizerConfig, run.config["optimizer"]))
     if options["optimizer"].name == OWN:
         options["optimizer"].name = run.info.get("closest_optimizer")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -23,6 +24,7 @@ from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checksums import Checksums, changed_data, checksums_in, describe_changes
 from hvd_gossip.train.records.run_folder import MethodTraits
 from hvd_gossip.utils.files import digest
+from hvd_gossip.utils.limits import RANGES, Replicas
 
 __all__ = [
     "Run",
@@ -49,6 +51,13 @@ REQUIRED_OPTIONS = {
 }
 """Options that a comparison needs, with their types."""
 MAX_NAMED = 4
+MAX_COUNT = 10**18
+"""The limit on steps, bytes and seconds in a record."""
+COUNTS = ("step", "bytes_per_step", "seconds")
+OPTIONAL_COUNTS = (
+    "steps_taken", "inter_node_bytes_per_step", "neighbors_per_step", "modelled_seconds", "compute_seconds_per_step",
+    "communication_seconds_per_step", "norms_seconds_per_step", "group_size", "bits", "delayed_part",
+)  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -95,7 +104,7 @@ class Run:
 
     @cached_property
     def _traits(self) -> MethodTraits:
-        """The traits of the algorithm as the run has recorded them; earlier releases recorded only its name."""
+        """The traits of the algorithm as the run has recorded them, or else as its name implies."""
         if recorded := self.info.get("method"):
             return MethodTraits(*(recorded[trait] for trait in MethodTraits._fields))
         try:
@@ -139,7 +148,9 @@ class Run:
     @property
     def steps(self) -> np.ndarray:
         """Optimizer steps in each epoch, of shape [epochs]."""
-        return np.diff(self.values("step"), prepend=0.0)
+        # After a failure, the survivors take more steps than the schedule advances.
+        taken = self.values("steps_taken")
+        return np.where(np.isnan(taken), np.diff(self.values("step"), prepend=0.0), taken)
 
     @property
     def finished(self) -> bool:
@@ -277,6 +288,8 @@ def read(folder: Path) -> Run:
     for record in records:
         evaluated = configuration.is_evaluated(record["epoch"], config.get("evaluate_every", 1), config["epochs"])
         check_record(folder / "metrics.jsonl", record, run.metric, evaluated)
+    if (run.steps < 0).any() or not run.steps.any():
+        raise ValueError(f"{folder / 'metrics.jsonl'} is damaged: its steps do not increase")
     return run
 
 
@@ -382,19 +395,30 @@ def check_config(path: Path, config: dict[str, Any]) -> None:
     wrong = [name for name, kind in REQUIRED_OPTIONS.items() if not isinstance(config.get(name), kind)]
     if wrong:
         raise ValueError(f"{path} is damaged: {', '.join(wrong)} missing or of the wrong type")
+    lowest, highest = RANGES[Replicas]
+    if not lowest <= config["n"] <= highest:
+        raise ValueError(f"{path} is damaged: n must be between {lowest} and {highest:,}")
 
 
 def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: bool) -> None:
     """Check that a record has the entries that a comparison needs; those that divergence makes null may be null."""
-    wrong = [name for name in ("step", "bytes_per_step", "seconds") if not isinstance(record.get(name), int | float)]
+    # A task's metric may have the name of an optional entry.
+    counts = (*COUNTS, *(name for name in OPTIONAL_COUNTS if record.get(name) is not None and name != metric))
+    wrong = [name for name in counts if not is_number(record.get(name), 0, MAX_COUNT)]
     # The replicas are evaluated all together, or not at all.
-    of_replicas = ("_mean", "_worst", "_replicas")
-    has_replicas = any(metric + end in record for end in of_replicas)
-    suffixes = ("", *of_replicas) if has_replicas else ("",) if evaluated else ()
-    expected = ("train_loss", "consensus_distance", *(metric + suffix for suffix in suffixes))
-    wrong += [name for name in expected if name not in record]
+    has_replicas = any(metric + end in record for end in ("_mean", "_worst", "_replicas"))
+    suffixes = ("", "_mean", "_worst") if has_replicas else ("",) if evaluated else ()
+    for name in ("train_loss", "consensus_distance", *(metric + suffix for suffix in suffixes)):
+        if name not in record or not (record[name] is None or is_number(record[name])):
+            wrong.append(name)
+    if has_replicas and not isinstance(record.get(f"{metric}_replicas"), list):
+        wrong.append(f"{metric}_replicas")
     if wrong:
-        raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or not a number")
+        raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or out of range")
+
+
+def is_number(value: object, lowest: float = -sys.float_info.max, highest: float = sys.float_info.max) -> bool:
+    return isinstance(value, int | float) and lowest <= value <= highest
 
 
 def experiment_name(run: Run) -> str | None:

@@ -19,6 +19,8 @@ import torch
 from torch import nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm
+from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS
 from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN
 from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS
@@ -32,11 +34,15 @@ from hvd_gossip.train.adaptive_graph import ADA
 from hvd_gossip.train.backends.clocks import attach_clock, event_simulator
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OptimizerConfig, TrainConfig
+from hvd_gossip.utils import spec_string
 
-__all__ = ["TRAFFIC_OPTIONS", "StepCost", "step_costs"]
+__all__ = ["ADAPTIVE_TRAFFIC", "TRAFFIC_OPTIONS", "StepCost", "step_costs"]
 
-MIN_STEPS, WIDTH = 32, 512
-"""The fewest steps that are measured, and the parameters of the tiny model."""
+WIDTH = 512
+"""The parameters of the tiny model."""
+MIN_STEPS = 32
+STEADY_STEPS = 2
+"""The steps that are measured if neither the graph nor the compute times change from step to step."""
 TRAFFIC_OPTIONS = (
     "n", "seed", "graph", "algorithm", "compression", "overlap", "group_size", "failures", "fit_to_link", "optimizer",
     "clock",
@@ -44,6 +50,7 @@ TRAFFIC_OPTIONS = (
 """The options that the cost of a step depends on. The model sees no others, and all of them are in its cache key."""
 ADAPTIVE_ALGORITHMS = ("adaptive_period",)
 """Algorithms whose traffic depends on what they measure during training."""
+ADAPTIVE_TRAFFIC = "its traffic is only known after training"
 
 
 class StepCost(NamedTuple):
@@ -58,7 +65,7 @@ class StepCost(NamedTuple):
     seconds: float
 
 
-_measured: dict[str, StepCost] = {}
+_measured: dict[tuple[str, int], StepCost] = {}
 
 
 def step_costs(
@@ -80,29 +87,45 @@ def step_costs(
     epochs = config.epochs
     config = TrainConfig(**{name: getattr(config, name) for name in TRAFFIC_OPTIONS})
     config.clock = dataclasses.replace(config.clock, parameters=config.clock.parameters or parameters)
+    config.algorithm = without_correction(config.algorithm)
     with warnings.catch_warnings():
         # The run itself warns of its graph and its algorithm.
         warnings.simplefilter("ignore", UserWarning)
         method, graph = setup.build_method(config, config.n or 1)
         if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
-            raise ValueError("its traffic is only known after training")
-        is_constant = (config.clock.compute_time or "constant").startswith("constant") and not config.clock.stragglers
-        if is_constant and not method.asynchronous:
+            raise ValueError(ADAPTIVE_TRAFFIC)
+        if has_constant_times(config) and not method.asynchronous:
             # Only the graph can depend on the seed then, so runs with equal graphs share their measurements.
             config.seed = 0
         if isinstance(graph, GroupCycle):
             numbered = enumerate(records or [{}] * epochs)
             return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in numbered]
-        costs, thins_out = [], ADA in config.graph and not method.centralized
-        edges = fingerprint(graph)
-        for epoch in range(epochs):
-            # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
-            step = epoch * steps_per_epoch + steps_per_epoch // 2 if thins_out else 0
-            degree = graph(method.round_of(step), epoch).degree if thins_out else None
-            if (key := repr((config, edges, degree))) not in _measured:
-                _measured[key] = measure(config, method, graph, epoch, step)
-            costs.append(_measured[key])
-    return costs
+        thins_out = ADA in config.graph and not method.centralized
+        is_static = thins_out or graph.period == 1 or not uses_graph(method)
+        run_key = repr((config, fingerprint(graph)))
+
+        def cost(epoch: int, step: int) -> StepCost:
+            key = run_key, graph(method.round_of(step), epoch).degree
+            if key not in _measured:
+                _measured[key] = measure(config, method, graph, is_static, epoch, step)
+            return _measured[key]
+
+        if not thins_out:
+            return [cost(0, 0)] * epochs
+        # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
+        return [cost(epoch, epoch * steps_per_epoch + steps_per_epoch // 2) for epoch in range(epochs)]
+
+
+def without_correction(spec: str) -> str:
+    """Return an algorithm without the momentum correction, which sends nothing but analyzes the graph for long."""
+    name, options = spec_string.parse(spec)
+    if name != DPSGD.name:
+        return spec
+    return spec_string.label(name, **options | {"correct_momentum": None})
+
+
+def has_constant_times(config: TrainConfig) -> bool:
+    return (config.clock.compute_time or "constant").startswith("constant") and not config.clock.stragglers
 
 
 def gossip_cost(
@@ -118,9 +141,9 @@ def gossip_cost(
         spec = f"adaptive_groups:max_period=65536,delay={'delayed_part' in record},gain={method.uses_gain}".lower()
         fixed = dataclasses.replace(config, algorithm=f"{spec},bits={bits}" if bits else spec)
         state = {"round": earlier, "level": level, "max_run": UNLIMITED_RUN * is_delayed, "rounds": bool(bits)}
-        key = repr((fixed, state))
+        key = repr((fixed, state)), 0
         if key not in _measured:
-            _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, 0, 0, state)
+            _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, size == cycle.n, 0, 0, state)
         return _measured[key]
 
     asked = getattr(method, "bits", None)
@@ -147,13 +170,16 @@ def measure(
     config: TrainConfig,
     method: Algorithm,
     graph: Schedule,
+    is_static: bool,
     epoch: int,
     step: int,
     controller: Mapping[str, Any] | None = None,
 ) -> StepCost:
     """Return the mean cost of whole periods of steps from about this one on; gossip keeps this controller state."""
     n, period = config.n or 1, period_of(method)
-    steps, inputs = period * math.ceil(MIN_STEPS / period), torch.ones(n, 1, WIDTH)
+    is_steady = is_static and has_constant_times(config) and not method.asynchronous
+    steps = period * math.ceil((STEADY_STEPS if is_steady else MIN_STEPS) / period)
+    inputs = torch.ones(n, 1, WIDTH)
     compression = COMPRESSION_DTYPES.get(config.compression)
     has_four_bits = compression is INT4
     optimizer = config.optimizer
@@ -195,7 +221,8 @@ def measure(
         return np.array([sim.traffic.bytes / WIDTH, clock.seconds])
 
     # An average that arrives late is waited for in the next period, and the first packed mean has more bits.
-    before = take(2 if controller else period if method.capabilities.averages_later or has_four_bits else 0)
+    has_warmup = is_steady or method.capabilities.averages_later or has_four_bits
+    before = take(2 if controller else period * has_warmup)
     sent, seconds = ((take(steps) - before) / steps).tolist()
     # The simulator rounds no gradients to float16, which ranks do.
     return StepCost(sent / 2 if method.centralized and config.compression == "fp16" else sent, seconds)

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from rich.console import Console
 
-from hvd_gossip.dbench import compare, runs as run_folders
+from hvd_gossip.dbench import compare, modelled_time, runs as run_folders
 from hvd_gossip.train.config import TrainConfig, nested
 
 pytestmark = pytest.mark.slow
@@ -98,7 +98,7 @@ def test_repeated_and_missing_epochs_are_refused(tmp_path: Path) -> None:
             run_folders.read(tmp_path / "a")
 
 
-@pytest.mark.parametrize("wrong", [{"algorithm": 5}, {"n": "x"}, {"epochs": "banana"}])
+@pytest.mark.parametrize("wrong", [{"algorithm": 5}, {"n": "x"}, {"n": 10**9}, {"epochs": "banana"}])
 def test_damaged_configurations_are_refused(tmp_path: Path, wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="damaged"):
         run(tmp_path / "a", [0.1], **wrong)
@@ -109,3 +109,38 @@ def test_a_plot_that_cannot_be_written_is_refused(tmp_path: Path, name: str) -> 
     (tmp_path / "folder.png").mkdir()
     with pytest.raises(ValueError, match=r"must end in \.png|cannot be written"):
         compare.draw([run(tmp_path / "a", [0.1])], tmp_path / name)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"step": 10**400},
+        {"step": 0},
+        {"seconds": -1},
+        {"bytes_per_step": 1e300},
+        {"neighbors_per_step": "many"},
+        {"accuracy": 10**400},
+        {"train_loss": [1]},
+        {"accuracy_replicas": 3},
+    ],
+    ids=lambda wrong: next(iter(wrong)),
+)
+def test_absurd_numbers_in_a_record_are_refused(tmp_path: Path, wrong: dict[str, Any]) -> None:
+    (record,) = run(tmp_path / "a", [0.1]).records
+    (tmp_path / "a" / "metrics.jsonl").write_text(json.dumps(record | wrong) + "\n")
+    with pytest.raises(ValueError, match=f"damaged: .*{next(iter(wrong))}"):
+        run_folders.read(tmp_path / "a")
+
+
+def test_only_the_recorded_epochs_are_timed(tmp_path: Path) -> None:
+    endless = run(tmp_path / "a", [0.1, 0.1], epochs=10**12, graph="ada")
+    endless.info["parameters"] = 10
+    (timed,), _ = modelled_time.on_machine([endless], {"compute_time": "constant:seconds=1"})
+    assert timed.elapsed == pytest.approx([10, 20], rel=1e-3)
+
+
+def test_a_simulation_with_failures_is_not_told_to_use_a_clock(tmp_path: Path) -> None:
+    failing = run(tmp_path / "a", [0.1], failures="1@2")
+    failing.info["simulated"] = True
+    _, (note,) = modelled_time.on_machine([failing], {})
+    assert note.endswith("no modeled time, because the clock does not model failures.")

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from hvd_gossip.dbench.budgets import resolved
+from hvd_gossip.dbench import step_costs as costs_module
 from hvd_gossip.dbench.step_costs import step_costs
-from hvd_gossip.dbench.trials import try_steps
 from hvd_gossip.graphs.analysis.cost import staged_mean_seconds
 from hvd_gossip.graphs.analysis.machine import Link, Machine, parse_links
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Recommendation, recommend
@@ -101,7 +100,21 @@ def test_delayed_exact_averages_run_in_the_background_only_with_overlap() -> Non
     assert [seconds(0, True), seconds(1, False), seconds(1, True)] == pytest.approx([2, 2, 2 - HIDDEN])
 
 
-def test_the_effort_of_gossip_is_estimated_with_the_averages_of_its_nodes() -> None:
-    one, several = (TrainConfig(model="mlp", clock=ClockConfig(ranks_per_node=size)) for size in (4, 2))
-    # The checkpoint of few-bit averages also holds the anchor.
-    assert try_steps(*resolved(several, 4)).checkpoint > try_steps(*resolved(one, 4)).checkpoint
+@pytest.mark.parametrize(
+    "method",
+    [
+        {"algorithm": "allreduce", "compression": "int4"},
+        {"algorithm": "delay_by_one"},
+        {"algorithm": "adaptive_groups:bits=auto,delay=true"},
+        {"algorithm": "dpsgd:gain=true,correct_momentum=auto", "graph": "ada:k0=6,over=2", "overlap": True},
+    ],
+    ids=str,
+)
+def test_the_shortcuts_of_a_steady_step_change_no_cost(method: dict[str, Any], monkeypatch) -> None:
+    clock = ClockConfig(link=link(1e9))
+    config = TrainConfig(n=N, epochs=1, clock=clock, optimizer=OptimizerConfig("adamw"), **method)
+    quick = step_costs(config, PARAMETERS, 100, [{"delayed_part": 0.5}])
+    monkeypatch.setattr(costs_module, "_measured", {})
+    monkeypatch.setattr(costs_module, "STEADY_STEPS", costs_module.MIN_STEPS)
+    monkeypatch.setattr(costs_module, "without_correction", str)
+    assert list(quick[0]) == pytest.approx(list(step_costs(config, PARAMETERS, 100, [{"delayed_part": 0.5}])[0]))

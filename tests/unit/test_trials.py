@@ -5,7 +5,7 @@ import time
 import pytest
 import torch
 
-from hvd_gossip.dbench import budgets, trials
+from hvd_gossip.dbench import budgets, estimate
 from hvd_gossip.train.options import DataConfig, TrainConfig
 
 SAMPLE_SECONDS = 0.05
@@ -31,15 +31,9 @@ def slow_run(monkeypatch):
 
 
 def test_a_slow_model_is_tried_on_few_samples(slow_run):
-    trial = trials.try_steps(*slow_run)
+    trial = estimate.try_model(*slow_run, full_size=8 * 64)
     # One whole step of eight replicas would take 26 seconds.
     assert time.perf_counter() < 3
-    assert trial.training == pytest.approx(SAMPLE_SECONDS, rel=0.02)
-    assert trial.evaluation == pytest.approx(SAMPLE_SECONDS)
-
-
-def test_many_implementations_take_no_longer_than_a_few(slow_run):
-    found = trials.Trials()
-    for name in "abcdefghij":
-        found.of(name, *slow_run)
-    assert time.perf_counter() < trials.TOTAL_SECONDS + 3
+    assert trial.sample_seconds == pytest.approx(SAMPLE_SECONDS)
+    # The optimizer keeps a momentum for each of the 650 parameters.
+    assert trial.model_bytes == trial.state_bytes == 4 * 650

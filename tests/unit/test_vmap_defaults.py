@@ -8,7 +8,7 @@ from image_folders import TINY, write_cifar
 from pretended_cuda import pretended_cuda
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hvd_gossip.dbench import estimate, trials
+from hvd_gossip.dbench import estimate
 from hvd_gossip.dbench.experiment import Experiment, run_specs
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.tasks import kaldi
@@ -118,7 +118,7 @@ def test_the_recipe_for_kaldi_files_keeps_vmap_too(config):
 
 def test_a_dry_run_estimates_the_settings_that_the_simulation_will_use(config, tmp_path, monkeypatch):
     tried = []
-    monkeypatch.setattr(trials, "try_steps", lambda config, task: tried.append(config) or trials.Trial(1, 1, 1, 1))
+    monkeypatch.setattr(estimate, "try_model", lambda config, *_: tried.append(config) or estimate.Trial(1, 1, 1))
     options = {"task": "cifar10", "data.folder": config.data.folder, "data.batch_size": 5}
     experiment = Experiment(str(tmp_path / "runs"), {"ring": {"graph": "ring"}}, [4], options=options)
     estimate.effort(experiment, run_specs(experiment), jobs=1, is_simulated=True)

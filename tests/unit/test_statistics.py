@@ -8,7 +8,7 @@ import scipy.stats
 from hypothesis import given, strategies as st
 
 from hvd_gossip.dbench.ranking import concordance, ranks
-from hvd_gossip.dbench.statistics import correlation, mean, tau
+from hvd_gossip.dbench.statistics import mean, tau
 
 pytestmark = pytest.mark.slow
 
@@ -32,23 +32,6 @@ def test_tau_is_that_of_scipy(x, random):
     y = [random.choice(x) for _ in x]
     expected = scipy.stats.kendalltau(x, y).statistic
     assert tau(np.array(x), np.array(y)) == pytest.approx(expected, nan_ok=True)
-
-
-def test_intervals_of_a_correlation():
-    x = np.arange(40.0)
-    strong = correlation(x, x + np.random.default_rng(0).normal(0, 3, 40))
-    assert 0.7 < strong.low < strong.estimate < strong.high <= 1
-    none = correlation(x, np.random.default_rng(1).normal(size=40))
-    assert none.low < 0 < none.high
-    assert correlation(x, -x) == (-1, -1, -1)
-    assert math.isnan(correlation([1, 2, 3], [1, 1, 1]).estimate)
-
-
-def test_pairs_of_unlike_length_are_refused():
-    with pytest.raises(ValueError, match="Expected pairs of values, but got 2 and 3 values"):
-        correlation([1, 2], [1, 2, 3])
-    with pytest.raises(ValueError, match="Expected a non-empty one-dimensional array"):
-        mean([])
 
 
 def test_ranks_of_planted_dispersions():

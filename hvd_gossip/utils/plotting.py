@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 __all__ = [
     "COLORS",
     "FORMATS",
-    "LINES",
     "MARKERS",
     "add_legend",
     "blank_figure",
@@ -52,7 +51,8 @@ FORMATS = ("png", "svg", "pdf")
 MARKERS = "osD^vPX"
 LINES = ("-", "--", ":", "-.")
 PANEL_WIDTH = 4.3
-"""Width of one plot of a grid in inches."""
+PANEL_HEIGHT = 3.1
+"""The size of one plot of a grid in inches."""
 UNLABELED = re.compile(r"_child\d+|_nolegend_|")
 """What matplotlib calls the curves that were given no label."""
 
@@ -68,10 +68,7 @@ def style(index: int) -> dict[str, str]:
 
 
 def check_path(path: Path) -> None:
-    """Check that a plot can be written to a path, before the work for the plot begins.
-
-    Args:
-        path: the file; its folder is created if it is missing.
+    """Check that a plot can be written to a path, and create its folder, before the work for the plot begins.
 
     Raises:
         ValueError: the name ends in none of `FORMATS`, or the file cannot be written.
@@ -88,10 +85,6 @@ def check_path(path: Path) -> None:
 def counted(n: int, noun: str = "replica") -> str:
     """Return a number with its noun, in the plural where the number is not 1.
 
-    Args:
-        n: the number.
-        noun: what is counted, in the singular.
-
     Example:
         >>> counted(1), counted(1008)
         ('1 replica', '1,008 replicas')
@@ -100,12 +93,7 @@ def counted(n: int, noun: str = "replica") -> str:
 
 
 def new_figure(path: Path, width: float, height: float) -> Figure:
-    """Return an empty figure for a file.
-
-    Args:
-        path: the file that the figure will be saved to.
-        width: in inches.
-        height: in inches.
+    """Return an empty figure for a file, with a size in inches.
 
     Raises:
         ValueError: the name of the file ends in none of `FORMATS`.
@@ -117,23 +105,14 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
 
 def blank_figure(width: float, height: float) -> Figure:
     """Return an empty figure of so many inches."""
-    try:
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ValueError("Plotting requires matplotlib. Run: pip install matplotlib") from error
+    from matplotlib.figure import Figure
+
     return Figure(figsize=(width, height), layout="constrained")
 
 
-def grid(rows: int, columns: int, height: float = 3.1, shared: bool = True) -> tuple[Figure, Any]:
-    """Return a figure with a grid of plots, and its axes as an array of shape [rows, columns].
-
-    Args:
-        rows: number of rows.
-        columns: number of columns.
-        height: of each row in inches.
-        shared: whether the plots of a row share their vertical axis.
-    """
-    figure = blank_figure(PANEL_WIDTH * columns + 0.6, height * rows + 0.5)
+def grid(rows: int, columns: int, shared: bool = True) -> tuple[Figure, Any]:
+    """Return a figure and its axes of shape [rows, columns]. With `shared`, each row has one vertical scale."""
+    figure = blank_figure(PANEL_WIDTH * columns + 0.6, PANEL_HEIGHT * rows + 0.5)
     return figure, figure.subplots(rows, columns, squeeze=False, sharey="row" if shared else False)
 
 
@@ -160,13 +139,10 @@ def draw_curve(axis: Any, index: int, label: str, x: Any, y: Any, band: Any = No
 
 def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
     """Add labels, a grid and readable ticks to a plot, or a note that there is nothing to draw."""
-    from matplotlib.ticker import NullFormatter
-
     axis.set(xlabel=xlabel)
     if ylabel:
         axis.set_ylabel(ylabel)
     axis.grid(alpha=0.3)
-    axis.xaxis.set_minor_formatter(NullFormatter())
     plain_log_ticks(axis.xaxis)
     plain_log_ticks(axis.yaxis)
     if not any(math.isfinite(y) for line in axis.lines for y in line.get_ydata()) and not axis.collections:
@@ -175,17 +151,22 @@ def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
 
 
 def plain_log_ticks(direction: Any) -> None:
-    """Label a short logarithmic axis with plain numbers, since it may not contain any power of ten."""
-    from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
+    """Label a logarithmic axis with plain numbers, and also between the powers of ten if it is short."""
+    from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 
+    if direction.get_scale() != "log":
+        return
+    # Minor ticks, and powers of ten as formulas, would double the time to draw the plot.
+    direction.set_minor_locator(NullLocator())
+    direction.set_major_formatter("{x:g}")
     low, high = direction.get_view_interval()
-    if direction.get_scale() == "log" and high < 100 * low:
+    if high >= 100 * low:
+        return
+    if direction.axis_name == "x" and low < 0.01:
+        # Only a few long numbers fit side by side.
+        direction.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 5 * low else MaxNLocator(3))
+    else:
         direction.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 10 * low else (1, 1.5, 2, 3, 4, 5, 7)))
-        if direction.axis_name == "x" and low < 0.01:
-            # Only a few long numbers fit side by side.
-            direction.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 5 * low else MaxNLocator(3))
-        direction.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))
-        direction.set_minor_formatter(NullFormatter())
 
 
 def whole_ticks(axis: Any) -> None:
@@ -221,11 +202,7 @@ def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float 
 
 
 def save(figure: Figure, path: Path) -> Path:
-    """Write a figure in the format that the path names, and return the path.
-
-    Args:
-        figure: the figure to write.
-        path: the file; its folder is created if it is missing.
+    """Write a figure in the format that the path names, creating its folder, and return the path.
 
     Raises:
         ValueError: the file cannot be written.

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import humanize
 import numpy as np
 from rich.table import Table
 
@@ -22,7 +23,15 @@ from hvd_gossip.utils.plotting import (
 )
 from hvd_gossip.utils.tables import terminal_table
 
-__all__ = ["bytes_per_step", "draw", "format_bytes", "format_seconds", "labels", "seconds_per_epoch", "table"]
+__all__ = [
+    "bytes_between_nodes",
+    "bytes_per_step",
+    "draw",
+    "format_bytes",
+    "format_seconds",
+    "seconds_per_epoch",
+    "table",
+]
 
 Panel = tuple[str, Callable[[Run], np.ndarray], bool]
 PANELS: tuple[Panel, ...] = (
@@ -35,8 +44,9 @@ PANELS: tuple[Panel, ...] = (
 
 def table(runs: list[Run]) -> Table:
     """Return a table with one row for each run: the metric, the traffic and the time."""
-    note = "bytes: counted for decentralized methods; the theoretical minimum for allreduce"
-    has_allreduce = any(run.centralized for run in runs)
+    note = "bytes/step/rank includes those within a node"
+    note += ", and is the theoretical minimum for allreduce" * any(run.centralized for run in runs)
+    has_nodes = any(bytes_between_nodes(run) >= 0 for run in runs)
     heading = "implementation: " * any(map(experiment_name, runs)) + "algorithm, graph"
     metrics = dict(zip(metric_columns(runs), ("", "_mean", "_worst"), strict=True))
     has_several_tasks = len({run.config["task"] for run in runs}) > 1
@@ -51,11 +61,12 @@ def table(runs: list[Run]) -> Table:
                 for column, suffix in metrics.items()
             },
             "bytes/step/rank": format_bytes(bytes_per_step(run)),
+            **({"between nodes": format_bytes(bytes_between_nodes(run))} if has_nodes else {}),
             "modelled s/epoch" if run.is_modelled else "s/epoch": format_seconds(seconds_per_epoch(run)),
         }
         for name, run in zip(labels(runs), runs, strict=True)
     ]
-    return terminal_table(rows, caption=note if has_allreduce else None)
+    return terminal_table(rows, caption=note)
 
 
 def labels(runs: list[Run]) -> list[str]:
@@ -82,6 +93,11 @@ def bytes_per_step(run: Run) -> float:
     return float(np.average(run.values("bytes_per_step"), weights=run.steps))
 
 
+def bytes_between_nodes(run: Run) -> float:
+    """Return the bytes that the average replica sends to other nodes in a step, or NaN if they are not recorded."""
+    return float(np.average(run.values("inter_node_bytes_per_step"), weights=run.steps))
+
+
 def seconds_per_epoch(run: Run) -> float:
     """Return the median time of an epoch; the first one, which fills caches, is left out where there are several."""
     seconds = np.diff(run.elapsed, prepend=0.0)
@@ -100,25 +116,14 @@ def format_seconds(seconds: float) -> str:
 
 
 def format_bytes(count: float) -> str:
-    """Return a number of bytes with three digits and a decimal prefix.
-
-    Example:
-        >>> format_bytes(295680)
-        '296 kB'
-    """
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 999.5:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:.3g} TB"
+    """Return a number of bytes with three digits, as in "296 kB", or nothing where it is not known."""
+    if math.isnan(count):
+        return ""
+    return humanize.metric(count, "B") if count >= 100 else f"{count:.3g} B"
 
 
 def draw(runs: list[Run], path: Path) -> Path:
-    """Plot the curves of runs as a file and return its path.
-
-    Args:
-        runs: the runs, one curve for each in every panel.
-        path: the PNG, SVG or PDF file.
+    """Plot the curves of runs as a PNG, SVG or PDF file, and return its path.
 
     Raises:
         ValueError: the file cannot be written.

@@ -1,13 +1,8 @@
-"""Tables: the same rows on a terminal, on a page, in a paper and in a CSV file."""
+"""Tables as rows of dictionaries, and how they are printed on a terminal."""
 
 from __future__ import annotations
 
-import csv
-import html
-import math
-import re
 from collections.abc import Collection, Sequence
-from pathlib import Path
 from typing import Any
 
 from rich.box import SIMPLE_HEAD
@@ -17,29 +12,12 @@ from rich.text import Text
 
 from hvd_gossip.utils.terminal import is_terminal, printable
 
-__all__ = ["Rows", "html_table", "latex_table", "print_table", "terminal_table", "write_csv"]
+__all__ = ["Rows", "lines", "print_table", "terminal_table", "without_empty_columns"]
 
 Rows = list[dict[str, Any]]
 """A table: one dictionary for each row, with the columns as keys."""
 FILE_WIDTH = 180
 """Characters per line where the output goes to a file; the widest table fits."""
-NUMBER = re.compile(r"(over |within )?[-+]?\.?\d[\d,.]*(e[-+]?\d+)?( |$)")
-"""The start of a cell with a number, an interval or an amount."""
-LATEX_ESCAPES = str.maketrans(
-    {
-        **{sign: f"\\{sign}" for sign in "&%$#_{}"},
-        "\\": r"\textbackslash{}",
-        "~": r"\textasciitilde{}",
-        "^": r"\textasciicircum{}",
-        "<": r"\textless{}",
-        ">": r"\textgreater{}",
-        "|": r"\textbar{}",
-        # After the end of a row, these two would be read as its options.
-        "[": "{[}",
-        "*": "{*}",
-        "±": r"$\pm$",
-    }
-)
 
 
 def lines(rows: Rows) -> list[list[Any]]:
@@ -51,6 +29,12 @@ def lines(rows: Rows) -> list[list[Any]]:
     """
     names = list(dict.fromkeys(name for row in rows for name in row))
     return [names, *(["" if row.get(name) is None else row[name] for name in names] for row in rows)]
+
+
+def without_empty_columns(rows: Rows) -> Rows:
+    """Return rows without the columns in which no cell has a value."""
+    used = [name for name in rows[0] if any(row[name] for row in rows)]
+    return [{name: row[name] for name in used} for row in rows]
 
 
 def terminal_table(
@@ -129,53 +113,3 @@ def exchanged(table: Table, rows: Sequence[int]) -> Table:
     for place, column in enumerate(result.columns):
         column.no_wrap, column.overflow = place == 0 or len(rows) > 1, "fold"
     return result
-
-
-def html_table(rows: Rows) -> str:
-    """Return rows as a table in HTML, with all text escaped. Columns of numbers have the class "number"."""
-    headings, *body = lines(rows)
-    attributes = [' class="number"' * has_numbers([line[place] for line in body]) for place in range(len(headings))]
-
-    def row(tag: str, cells: list[Any]) -> str:
-        pairs = zip(attributes, cells, strict=True)
-        return "<tr>" + "".join(f"<{tag}{kind}>{html.escape(str(value))}</{tag}>" for kind, value in pairs) + "</tr>"
-
-    head = f"<thead>{row('th', headings)}</thead>"
-    return "\n".join(["<table>", head, "<tbody>", *(row("td", line) for line in body), "</tbody>", "</table>"])
-
-
-def latex_table(rows: Rows, caption: str) -> str:
-    """Return rows as a `tabular` environment for LaTeX's package booktabs, and a caption in a comment below."""
-    headings, *body = lines(rows)
-    alignment = "".join("r" if has_numbers([line[place] for line in body]) else "l" for place in range(len(headings)))
-
-    def cell(value: Any) -> str:
-        text = printable(str(value)).translate(LATEX_ESCAPES)
-        return re.sub(r"^-(?=[\d.])", "$-$", text)
-
-    head, *rest = (" & ".join(map(cell, line)) + r" \\" for line in (headings, *body))
-    parts = [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule", head, r"\midrule", *rest, r"\bottomrule"]
-    return "\n".join([*parts, r"\end{tabular}", f"% {cell(caption).strip()}", ""])
-
-
-def has_numbers(cells: list[Any]) -> bool:
-    """Return whether a column holds numbers, among which words such as "never" may stand."""
-    return any(NUMBER.match(str(cell)) for cell in cells)
-
-
-def write_csv(path: Path, rows: Rows) -> None:
-    """Write rows as a CSV file in UTF-8 for scripts and spreadsheets: numbers are numbers, and text is no formula."""
-    with path.open("w", newline="", encoding="utf-8") as file:
-        csv.writer(file).writerows(map(csv_cell, line) for line in lines(rows))
-
-
-def csv_cell(value: object) -> object:
-    """Return what is written for a value: nothing for a number that is not finite, an apostrophe before a formula.
-
-    Example:
-        >>> csv_cell(-0.5), csv_cell("-ring"), csv_cell(math.nan)
-        (-0.5, "'-ring", None)
-    """
-    if isinstance(value, str):
-        return "'" * value.lstrip().startswith(("=", "+", "-", "@")) + printable(value)
-    return None if isinstance(value, float) and not math.isfinite(value) else value

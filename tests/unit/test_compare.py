@@ -106,15 +106,16 @@ def test_a_damaged_configuration_is_refused_by_name(tmp_path: Path, text: str) -
 @pytest.mark.parametrize(
     ("count", "text"),
     [
+        (float("nan"), ""),
         (0, "0 B"),
         (1, "1 B"),
         (999, "999 B"),
-        (1000, "1 kB"),
+        (1000, "1.00 kB"),
         (295680, "296 kB"),
         (999_499, "999 kB"),
-        (999_500, "1 MB"),
+        (999_500, "1.00 MB"),
         (1_234_567, "1.23 MB"),
-        (4.2e9, "4.2 GB"),
+        (4.2e9, "4.20 GB"),
     ],
 )
 def test_format_bytes(count: float, text: str) -> None:

@@ -159,7 +159,7 @@ def test_costs_are_cumulative(tmp_path: Path) -> None:
     budgets = [row for row in rows(tmp_path / "out" / "budgets.csv") if row["axis"].startswith("MB")]
     assert [float(row["spent"]) for row in budgets] == pytest.approx([10.0, 20.0, 30.0])
     (line,) = summary.table(data)
-    assert (line["epochs to 85 %"], line["bytes to 85 %"]) == ("2", "20 MB")
+    assert (line["epochs to 85 %"], line["bytes to 85 %"]) == ("2", "20.0 MB")
     assert (line["accuracy (%), averaged model"], line["seeds"]) == ("90.00", "1")
 
 
@@ -289,9 +289,8 @@ def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     assert float(row["low"]) == pytest.approx(-11 - 4.3027 * 6.5**0.5, abs=1e-3)
     assert "92.00 (2.83)" in check_page(tmp_path)
     lines = (tmp_path / "results.tex").read_text().splitlines()
-    assert lines[2].startswith(r"implementation & seeds & final accuracy (\%) & difference")
-    assert lines[4].startswith(r"\_größe & 2 & 92.00 &  & baseline")
-    assert lines[5].startswith(r"-ring & 2 & 81.00 & $-$11.00 $\pm$ 10.97 & worse")
+    assert lines[6].startswith(r"\_größe & 2 & 92.00 &  & baseline")
+    assert lines[7].startswith(r"-ring & 2 & 81.00 & $-$11.00 $\pm$ 10.97 & worse")
 
 
 def test_a_page_for_a_paper_has_truetype_fonts_and_no_empty_parts_or_paths(tmp_path: Path) -> None:

@@ -7,9 +7,8 @@ import pytest
 from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.dbench import compare, execute, runs
-from hvd_gossip.dbench.report import final_scores, groups, page, time_to_target
-from hvd_gossip.utils.tables import html_table
+from hvd_gossip.dbench import compare, execute, modelled_time, runs
+from hvd_gossip.dbench.report import claims, final_scores, groups, page, summary, time_to_target
 
 
 def study(folder, seconds):
@@ -168,9 +167,31 @@ def test_runs_whose_data_differ_are_named(tmp_path, second, options, text):
     assert set(notes) <= set(groups.load([tmp_path]).missing)
 
 
-def test_numbers_are_aligned_to_the_right():
-    table = html_table([{"name": "2d_torus", "s": "over 1,200"}, {"name": "ring", "s": "never"}])
-    assert '<td>ring</td><td class="number">never</td>' in table
+def test_the_bytes_between_nodes_are_shown_where_they_are_recorded(tmp_path):
+    data = plant(tmp_path, {"allreduce": (0.9,), "ada": (0.8,)})
+    assert "between nodes" not in final_scores.table(data)[0]
+    assert final_scores.explanation(data).endswith("The records do not tell how many cross between nodes.")
+
+    change_records(tmp_path / "ada0", inter_node_bytes_per_step=[2e4])
+    data = groups.load([tmp_path])
+    assert [row["between nodes"] for row in final_scores.table(data)] == ["", "20.0 kB"]
+    assert final_scores.explanation(data).endswith("The records of allreduce (horovod) do not tell the latter.")
+
+    change_records(tmp_path / "allreduce0", inter_node_bytes_per_step=[1e5])
+    data = groups.load([tmp_path])
+    assert "at 0.2 times the bytes between nodes" in claims.answers(data)[0].evidence
+    assert [row["bytes between nodes"] for row in summary.run_rows(data)] == [2e4, 1e5]
+    # The records say nothing about the nodes of another machine.
+    for clock, known in (({"ranks_per_node": 2}, False), ({"link": "inter_node:bandwidth=1e9"}, True)):
+        timed, _ = modelled_time.on_machine(data.runs, clock)
+        assert ("between nodes" in final_scores.table(groups.gather(timed))[0]) == known
+
+
+def test_names_stay_whole_and_stay_text_on_the_page(tmp_path):
+    write_run(tmp_path / "run", task="CIFAR-10/100", graph="<b>mine", seed=1)
+    text = page.render(groups.load([tmp_path]), [], {})
+    assert "<h1>CIFAR-10/100: 4 replicas</h1>" in text
+    assert '<td>dpsgd, &lt;b&gt;mine</td><td class="number">1</td>' in text and "<b>" not in text
 
 
 @pytest.mark.slow

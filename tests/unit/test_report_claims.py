@@ -42,7 +42,7 @@ def test_planted_effects_are_found(tmp_path, metric, sign):
     assert [sign * claim.effect.value for claim in found] == pytest.approx([-8, 2, -2, -2])
     assert "Of 6 pairs of implementations, 6 are clearly in the claimed order" in found[1].evidence
     assert "at 4.0 times the bytes" in found[3].evidence
-    assert all("All take 10 steps" in claim.evidence for claim in found)
+    assert all("All take 10 steps" in claim.text for claim in found)
 
 
 def test_opposite_effects_get_opposite_verdicts(tmp_path):
@@ -104,6 +104,34 @@ def test_a_loss_with_scale_that_rests_on_one_graph_is_inconclusive(tmp_path):
     plant(tmp_path, {"ring": 60, "torus": 90})
     (claim,) = answers(tmp_path)
     assert claim.verdict == "inconclusive" and "rests on 'dpsgd, ring'" in claim.evidence
+
+
+@pytest.mark.parametrize(
+    ("allreduce", "steps", "outcome"),
+    [
+        (90, 10, "reproduced"),
+        (90, 5, "reproduced, but the larger scale takes only 50 % of the steps"),
+        (80, 10, "reproduced, but allreduce loses as much"),
+        (75, 5, "reproduced, but allreduce loses as much, and the larger scale takes only 50 % of the steps"),
+    ],
+)
+def test_a_loss_with_scale_names_what_else_explains_it(tmp_path, allreduce, steps, outcome):
+    plant(tmp_path, {"ring": 90, "allreduce": 90}, n=10)
+    plant(tmp_path, {"ring": 80, "allreduce": allreduce}, n=20)
+    for run in tmp_path.glob("*-20-*"):
+        change_records(run, step=[steps])
+    (claim,) = answers(tmp_path)
+    assert claim.headline == f"More replicas give a worse model: {outcome}"
+
+
+def test_what_the_verdicts_share_is_said_once(tmp_path):
+    plant(tmp_path, dict.fromkeys(FIRST_PAPER, 90), n=10)
+    plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86})
+    for run in tmp_path.glob("*-10-*"):
+        change_records(run, step=[20])
+    found, shared = claims.with_shared_conditions(answers(tmp_path))
+    assert [claim.conditions for claim in found] == [["These runs also differ in steps (10 to 20)."], [], [], []]
+    assert "unless it says otherwise: " in shared and "All take 10 steps." in shared and "no tuning" in shared
 
 
 def test_the_second_paper_has_three_claims(tmp_path):

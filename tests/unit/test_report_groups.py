@@ -170,7 +170,7 @@ def test_bytes_are_the_mean_over_all_steps(tmp_path: Path) -> None:
     """A graph that thins out sends less in its last epoch than before."""
     folder = change_records(write_run(tmp_path / "a", values=(0.5,) * 3), bytes_per_step=(6e6, 2e6, 1e6))
     data = groups.load([folder])
-    assert [row["bytes per step and replica"] for row in summary.table(data)] == ["3 MB"]
+    assert [row["bytes per step and replica"] for row in summary.table(data)] == ["3.00 MB"]
     console = Console(file=io.StringIO(), width=200)
     console.print(compare.table([read(folder)]))
-    assert "3 MB" in console.file.getvalue()  # type: ignore[attr-defined]
+    assert "3.00 MB" in console.file.getvalue()  # type: ignore[attr-defined]

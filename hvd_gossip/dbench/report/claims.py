@@ -7,6 +7,8 @@ Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), a
 from __future__ import annotations
 
 import math
+import textwrap
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from itertools import combinations
@@ -14,9 +16,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hvd_gossip.dbench.compare import bytes_per_step
+from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step
 from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
-from hvd_gossip.dbench.report.groups import Group, ReportData, final_noise, method_of
+from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise, method_of
 from hvd_gossip.dbench.report.panel import Panel, draw_band
 from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, quoted
 from hvd_gossip.dbench.runs import Run
@@ -25,9 +27,8 @@ from hvd_gossip.train.adaptive_graph import ADA
 from hvd_gossip.utils.plotting import counted, grid, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["TITLE", "Claim", "answers", "plot"]
+__all__ = ["Claim", "answers", "plot", "with_shared_conditions"]
 
-TITLE = "The papers' claims"
 DBENCH = "DBench and Ada, arXiv:2509.12213"
 SPECTRAL_GAP = "(A)D-PSGD with a larger spectral gap, arXiv:2002.01119"
 REPRODUCED = "reproduced"
@@ -36,6 +37,8 @@ NOT_REPRODUCED = "not reproduced"
 INCONCLUSIVE = "inconclusive"
 MIN_POINTS = 3
 """The number of implementations that a trend needs."""
+FEWER_STEPS = 0.9
+"""Below this ratio, the steps of two scales differ by more than the rounding to whole epochs."""
 
 
 class Claim(NamedTuple):
@@ -45,27 +48,50 @@ class Claim(NamedTuple):
         paper: where it is made.
         statement: what the paper claims.
         verdict: whether the runs reproduce it.
-        evidence: sentences with the measured effect, its uncertainty, and what else differs between the runs.
+        evidence: sentences with the measured effect and its uncertainty.
+        conditions: sentences on what else differs between the runs, and on their tuning.
         effect: the number that decides the verdict, in the unit of the metric.
         draw: plots the evidence on the given axes.
         subject: the implementation that the verdict is about, if several were run for the same claim.
+        caveat: what the verdict must not be quoted without.
     """
 
     paper: str
     statement: str
     verdict: str
     evidence: str
+    conditions: list[str]
     effect: Estimate
     draw: Callable[[Any], None]
     subject: str = ""
+    caveat: str = ""
 
     @property
-    def title(self) -> str:
-        """The statement with its subject."""
-        return f"{self.statement} ({self.subject})" if self.subject else self.statement
+    def outcome(self) -> str:
+        """The verdict with its caveat."""
+        return f"{self.verdict}, but {self.caveat}" if self.caveat else self.verdict
 
-    def __str__(self) -> str:
-        return f"{self.title}: {self.verdict}. {self.evidence}"
+    @property
+    def headline(self) -> str:
+        """The statement with its subject and its outcome."""
+        subject = f" ({self.subject})" if self.subject else ""
+        return f"{self.statement}{subject}: {self.outcome}"
+
+    @property
+    def text(self) -> str:
+        """The evidence and the conditions."""
+        return " ".join([self.evidence.strip(), *self.conditions])
+
+
+def with_shared_conditions(claims: list[Claim]) -> tuple[list[Claim], str]:
+    """Return the claims without the conditions that most of them share, and a text that states these once."""
+    counts = Counter(sentence for claim in claims for sentence in claim.conditions)
+    shared = [sentence for sentence, count in counts.items() if count > max(1, len(claims) / 2)]
+    if not shared:
+        return claims, ""
+    rest = [claim._replace(conditions=[text for text in claim.conditions if text not in shared]) for claim in claims]
+    exception = ", unless it says otherwise" * any(counts[sentence] < len(claims) for sentence in shared)
+    return rest, f"This holds for the runs of each verdict{exception}: {' '.join(shared)}"
 
 
 def answers(data: ReportData) -> list[Claim]:
@@ -104,11 +130,12 @@ def algorithm_name(group: Group) -> str | None:
     return method.name if type(method).__module__.startswith("hvd_gossip.") else None
 
 
-def circumstances(data: ReportData, groups: list[Group]) -> str:
+def circumstances(data: ReportData, groups: list[Group]) -> list[str]:
     """Return the sentences that limit a verdict on these groups."""
-    text = conditions.describe(data, groups)
-    single = [group for group in groups if len(group.runs) == 1]
-    return f"{text} There is only one seed of {names_of(single)}." if single else text
+    sentences = conditions.describe(data, groups)
+    if single := [group for group in groups if len(group.runs) == 1]:
+        sentences.append(f"There is only one seed of {names_of(single)}.")
+    return sentences
 
 
 def verdict_of(claimed: Estimate) -> str:
@@ -132,26 +159,40 @@ def scale_claim(data: ReportData, scales: list[list[Group]]) -> list[Claim]:
     run = data.first_run
     noise = final_noise(data.groups_at(first.n) + data.groups_at(last.n))
 
+    def weights(chosen: list[tuple[Group, Group]]) -> dict[Key, float]:
+        return {group.key: sign / len(chosen) for pair in chosen for group, sign in zip(pair, (1, -1), strict=True)}
+
     def change(chosen: list[tuple[Group, Group]]) -> Estimate:
-        signs = {group.key: sign for pair in chosen for group, sign in zip(pair, (1, -1), strict=True)}
-        return noise.estimate({key: sign / len(chosen) for key, sign in signs.items()})
+        return noise.estimate(weights(chosen))
 
     effect = change(graphs)
     subject = f"on average over {len(graphs)} graphs" if len(graphs) > 1 else f"with {quoted(first.implementation)}"
     evidence = (
         f"From {first.n:,} to {last.n:,} replicas, the {run.metric} changes by {effect_text(run, effect)} {subject}"
     )
-    for pair in pairs:
-        if pair[0].centralized:
-            evidence += f", and by {effect_text(run, change([pair]))} with {quoted(pair[0].implementation)}"
+    baselines = [pair for pair in pairs if pair[0].centralized]
+    for pair in baselines:
+        evidence += f", and by {effect_text(run, change([pair]))} with {quoted(pair[0].implementation)}"
     rests = [(pair[0], [other for other in graphs if other is not pair]) for pair in graphs]
     doubt = rests_on_one(run, effect, [(group, change(rest)) for group, rest in rests if rest])
     verdict = INCONCLUSIVE if doubt else verdict_of(effect.times(-first.sign))
-    evidence += f". {doubt}{circumstances(data, [group for pair in pairs for group in pair])}"
+    caveats = []
+    if verdict == REPRODUCED:
+        # With its scales exchanged, the baseline's change is subtracted.
+        for large, little in baselines[:1]:
+            excess = noise.estimate(weights(graphs) | weights([(little, large)])).times(-first.sign)
+            if verdict_of(excess) != REPRODUCED:
+                is_loss = verdict_of(change([(large, little)]).times(-first.sign)) == REPRODUCED
+                caveats.append(f"allreduce {'loses' if is_loss else 'may lose'} as much")
+        share = conditions.steps(last.runs[0]) / conditions.steps(first.runs[0])
+        if share < FEWER_STEPS:
+            caveats.append(f"the larger scale takes only {100 * share:.2g} % of the steps")
     names = {group.implementation for group, _ in pairs}
     shown = [group for groups in scales for group in groups if group.implementation in names]
     draw = partial(scaling.draw_metric, groups=shown)
-    return [Claim(DBENCH, "More replicas give a worse model", verdict, evidence, effect, draw)]
+    limits = circumstances(data, [group for pair in pairs for group in pair])
+    claim = Claim(DBENCH, "More replicas give a worse model", verdict, f"{evidence}. {doubt}", limits, effect, draw)
+    return [claim._replace(caveat=", and ".join(caveats))]
 
 
 def rests_on_one(run: Run, effect: Estimate, without: list[tuple[Group, Estimate]]) -> str:
@@ -214,9 +255,10 @@ def trend_claim(data: ReportData, groups: list[Group], quantity: str) -> list[Cl
     evidence = (
         f"With {counted(groups[0].n)}, the {run.metric} changes by {effect_text(run, effect)} for each doubling of the "
         f"{quantity}. Of {len(pairs)} pairs of implementations, {orders.count(REPRODUCED)} are clearly in the claimed "
-        f"order and {orders.count(NOT_REPRODUCED)} in the opposite one. {doubt}{circumstances(data, groups)}"
+        f"order and {orders.count(NOT_REPRODUCED)} in the opposite one. {doubt}"
     )
-    return [Claim(paper, statement, verdict, evidence, effect, partial(draw_trend, groups=groups, quantity=quantity))]
+    draw = partial(draw_trend, groups=groups, quantity=quantity)
+    return [Claim(paper, statement, verdict, evidence, circumstances(data, groups), effect, draw)]
 
 
 def ada_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
@@ -228,10 +270,17 @@ def ada_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
     claims = []
     for ada in adas:
         degrees = ada.runs[0].values("neighbors_per_step")
-        traffic = ada.mean(bytes_per_step) / baseline.mean(bytes_per_step)
-        detail = f"Its neighbors go from {degrees[0]:.0f} to {degrees[-1]:.0f}, at {traffic:.1f} times the bytes."
+        detail = f"Its neighbors go from {degrees[0]:.0f} to {degrees[-1]:.0f}, at {traffic(ada, baseline)}."
         claims.append(match_claim(data, ada, baseline, DBENCH, "Ada matches centralized training", detail))
     return claims
+
+
+def traffic(group: Group, baseline: Group) -> str:
+    """Return a group's bytes as a multiple of the baseline's: those between nodes, if there are any in the records."""
+    if group.mean(bytes_between_nodes) >= 0 and baseline.mean(bytes_between_nodes) > 0:
+        ratio = group.mean(bytes_between_nodes) / baseline.mean(bytes_between_nodes)
+        return f"{ratio:.1f} times the bytes between nodes"
+    return f"{group.mean(bytes_per_step) / baseline.mean(bytes_per_step):.1f} times the bytes in all"
 
 
 def delay_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
@@ -265,8 +314,9 @@ def match_claim(data: ReportData, group: Group, baseline: Group, paper: str, sta
     name = quoted(group.implementation)
     draw = partial(draw_curves, groups=[baseline, group])
     if not group.has_results:
-        evidence = f"With {counted(group.n)}, {name} diverged. {conditions.describe_tuning(data, [baseline, group])}"
-        return Claim(paper, statement, NOT_REPRODUCED, evidence, Estimate(math.nan), draw, group.implementation)
+        evidence = f"With {counted(group.n)}, {name} diverged."
+        tuning = [conditions.describe_tuning(data, [baseline, group])]
+        return Claim(paper, statement, NOT_REPRODUCED, evidence, tuning, Estimate(math.nan), draw, group.implementation)
     comparison = final_scores.compare(data, group, baseline)
     gain = comparison.gain
     evidence = (
@@ -281,8 +331,9 @@ def match_claim(data: ReportData, group: Group, baseline: Group, paper: str, sta
         verdict = NOT_REPRODUCED
     elif not math.isnan(gain.half_width):
         evidence += f", so it may lose up to {amount(run, -gain.interval.low)}"
-    evidence += f". {detail} {circumstances(data, [baseline, group])}"
-    return Claim(paper, statement, verdict, evidence, comparison.difference, draw, group.implementation)
+    evidence += f". {detail}"
+    limits = circumstances(data, [baseline, group])
+    return Claim(paper, statement, verdict, evidence, limits, comparison.difference, draw, group.implementation)
 
 
 def random_ring_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
@@ -298,15 +349,14 @@ def random_ring_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
         comparison = final_scores.compare(data, group, ring)
         evidence = (
             f"With {counted(group.n)}, the {run.metric} of {quoted(group.implementation)} differs from that of "
-            f"{quoted(ring.implementation)} by {effect_text(run, comparison.difference)}. "
-            f"{circumstances(data, [ring, group])}"
+            f"{quoted(ring.implementation)} by {effect_text(run, comparison.difference)}."
         )
         statement = "A random ring beats a fixed one"
         verdict = verdict_of(comparison.gain)
+        limits = circumstances(data, [ring, group])
         draw = partial(draw_curves, groups=[ring, group])
-        claims.append(
-            Claim(SPECTRAL_GAP, statement, verdict, evidence, comparison.difference, draw, group.implementation)
-        )
+        claim = Claim(SPECTRAL_GAP, statement, verdict, evidence, limits, comparison.difference, draw)
+        claims.append(claim._replace(subject=group.implementation))
     return claims
 
 
@@ -323,16 +373,17 @@ def plot(data: ReportData) -> Panel:
     for axis, claim in zip(axes.flat, claims, strict=False):
         claim.draw(axis)
         subject = f"{claim.subject}: " if claim.subject else ""
-        axis.set_title(f"{claim.statement}\n{subject}{claim.verdict}", fontsize=11)
+        axis.set_title(f"{claim.statement}\n{textwrap.fill(subject + claim.outcome, 44)}", fontsize=11)
         numbers = claim.effect.interval._asdict()
-        rows.append({"claim": claim.statement, "verdict": claim.verdict, **numbers, "subject": claim.subject})
+        row = {"claim": claim.statement, "verdict": claim.verdict, **numbers}
+        rows.append(row | {"subject": claim.subject, "caveat": claim.caveat})
     legend(figure)
     caption = (
         "The verdicts compare finished runs with the same model, data and optimizer. Trends use only allreduce and "
         "D-PSGD, and their intervals include the scatter of the graphs about the line. Points are single runs; bars "
         "and bands show the range of the seeds."
     )
-    return Panel("claims", TITLE, caption, figure, rows)
+    return Panel("claims", "The papers' claims", caption, figure, rows)
 
 
 def draw_trend(axis: Any, groups: list[Group], quantity: str) -> None:

@@ -18,9 +18,9 @@ COVERED_OPTIONS = ("epochs", "data.batch_size", "data.accumulation", "lr.base", 
 """Options that the sentences cover in other words, or that change only the rounding."""
 
 
-def describe(data: ReportData, groups: Sequence[Group]) -> str:
+def describe(data: ReportData, groups: Sequence[Group]) -> list[str]:
     """Return two sentences: on the steps, batches and other options of finished groups, and on their tuning."""
-    return f"{describe_training(groups)} {describe_tuning(data, groups)}"
+    return [describe_training(groups), describe_tuning(data, groups)]
 
 
 def steps(run: Run) -> int:

@@ -72,8 +72,8 @@ def plot_costs(data: ReportData) -> Panel:
     legend(figure)
     caption = (
         f"Test {data.first_run.metric} of the averaged model against the samples of all replicas, the megabytes that "
-        f"one replica sent, and the training time. {BAND} For allreduce, the megabytes are the theoretical "
-        "minimum."
+        f"one replica sent, and the training time. {BAND} The megabytes include those within a node, and are the "
+        "theoretical minimum for allreduce."
     )
     if MODELLED_TIME in names:
         caption += " Modeled time is the training time on the machine that the --clock options describe."

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hvd_gossip.dbench.compare import bytes_per_step, format_bytes
+from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step, format_bytes
 from hvd_gossip.dbench.report import conditions
 from hvd_gossip.dbench.report.groups import Group, ReportData, peak_learning_rate
 from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, plus_minus, quoted
@@ -15,7 +15,7 @@ from hvd_gossip.dbench.report.summary import seeds
 from hvd_gossip.dbench.runs import Run, data_differences
 from hvd_gossip.dbench.seed_noise import Estimate
 from hvd_gossip.utils.plotting import counted
-from hvd_gossip.utils.tables import Rows
+from hvd_gossip.utils.tables import Rows, without_empty_columns
 
 __all__ = ["Comparison", "compare", "comparisons", "explanation", "numbers", "ranked", "sentences", "table"]
 
@@ -100,7 +100,7 @@ def paragraph(data: ReportData, n: int) -> str:
     if unfinished := [group for group in groups if group.unfinished and not group.has_diverged]:
         parts.append(f"Not finished, and not compared: {names_of(unfinished)}.")
     if len(complete) > 1:
-        parts.append(conditions.describe(data, complete))
+        parts += conditions.describe(data, complete)
     if data_differences([run for group in complete for run in group.runs]):
         parts.append("The runs were trained on different data.")
     return " ".join(parts)
@@ -152,8 +152,7 @@ def table(data: ReportData) -> Rows:
     for n in data.scales:
         found = {comparison.group.key: comparison for comparison in comparisons(data, n)}
         rows += [row(data, group, found.get(group.key)) for group in ranked(data, n)]
-    unused = [name for name in rows[0] if not any(entry[name] for entry in rows)]
-    return [{name: value for name, value in entry.items() if name not in unused} for entry in rows]
+    return without_empty_columns(rows)
 
 
 def row(data: ReportData, group: Group, comparison: Comparison | None) -> dict[str, object]:
@@ -174,11 +173,25 @@ def row(data: ReportData, group: Group, comparison: Comparison | None) -> dict[s
         "batch": conditions.batch_size(run),
         "peak learning rate": f"{rate:.3g}" if rate else "",
         "sent per step": format_bytes(group.mean(bytes_per_step)),
+        "between nodes": format_bytes(group.mean(bytes_between_nodes)),
     }
 
 
 def explanation(data: ReportData) -> str:
-    """Return the text that explains the intervals and verdicts of the table, or nothing if it has no intervals."""
+    """Return the text that explains the table."""
+    return f"{describe_intervals(data)} {describe_bytes(data)}".strip()
+
+
+def describe_bytes(data: ReportData) -> str:
+    text = '"Sent per step" counts the bytes of the busiest replica, including those that stay within a node'
+    unknown = [group for group in data.groups if math.isnan(group.mean(bytes_between_nodes))]
+    if len(unknown) == len(data.groups):
+        return f"{text}. The records do not tell how many cross between nodes."
+    text += ', and "between nodes" those that the average replica sends to other nodes.'
+    return f"{text} The records of {names_of(unknown)} do not tell the latter." if unknown else text
+
+
+def describe_intervals(data: ReportData) -> str:
     found = [each for n in data.scales for each in comparisons(data, n) if not math.isnan(each.difference.half_width)]
     if not found:
         return ""

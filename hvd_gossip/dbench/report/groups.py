@@ -434,7 +434,7 @@ def peak_learning_rate(run: Run) -> float | None:
 
 
 def describe_graphs(groups: Sequence[Group]) -> list[str]:
-    """Return notes on graphs that a report cannot build, and on those whose bytes an earlier release has counted."""
+    """Return notes on graphs that a report cannot build, and on lattices whose bytes were counted unsliced."""
     unknown = {group.implementation: None for group in groups if group.graph_name not in (None, "auto", *GRAPHS)}
     unsliced = {
         group.implementation: None
@@ -444,7 +444,7 @@ def describe_graphs(groups: Sequence[Group]) -> list[str]:
     }
     notes = {
         "the spectral gap of an unregistered graph is unknown, unless you pass its file with --extension": unknown,
-        "an earlier release counted one model for each neighbor, but dense lattices now send at most three": unsliced,
+        "these runs recorded one model for each neighbor, but dense lattices send at most three": unsliced,
     }
     return [f"{text}: {first_few(list(names))}" for text, names in notes.items() if names]
 

@@ -25,9 +25,10 @@ from hvd_gossip.dbench.report import (
 )
 from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, ReportData
 from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.dbench.report.table_files import has_numbers, latex_table, write_csv
 from hvd_gossip.train import config as configuration
 from hvd_gossip.utils.plotting import to_image
-from hvd_gossip.utils.tables import Rows, html_table, latex_table, write_csv
+from hvd_gossip.utils.tables import Rows, lines
 
 __all__ = ["PAGE", "write"]
 
@@ -111,6 +112,7 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
         trim_blocks=True, lstrip_blocks=True,
     )  # fmt: skip
     common, differing = configurations(data)
+    answers, shared = claims.with_shared_conditions(claims.answers(data))
     encoded = {name: base64.b64encode(image).decode() for name, image in images.items()}
     root = os.path.commonpath([run.folder.absolute().parent for run in (*data.runs, *data.untuned)])
 
@@ -120,13 +122,15 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
 
     environment.filters["without_paths"] = without_paths
     return environment.get_template("page.html.j2").render(
-        html_table=html_table,
-        title=title(data),
+        lines=lines,
+        has_numbers=has_numbers,
+        title=without_paths(title(data)),
         facts=facts(data),
         answer=final_scores.sentences(data),
         results=final_scores.table(data),
         explanation=final_scores.explanation(data),
-        claims=claims.answers(data),
+        claims=answers,
+        shared_conditions=shared,
         times=time_to_target.sentences(data),
         ranking=summary.ranking(data),
         missing=data.missing,
@@ -142,7 +146,7 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
 
 def title(data: ReportData) -> str:
     """Return the task, the model if all runs share it, and the numbers of replicas."""
-    task = Path(data.first_run.info["task"]["name"]).name
+    task = data.first_run.info["task"]["name"]
     model, *others = {run.config.get("model") for run in data.runs}
     subject = f"{model} on {task}" if model and not others else task
     return f"{subject}: {', '.join(f'{n:,}' for n in data.scales)} replicas"

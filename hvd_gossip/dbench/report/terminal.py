@@ -17,11 +17,13 @@ def print_answer(data: ReportData) -> None:
     print(*map(printable, final_scores.sentences(data)), sep="\n")
     if len(data.runs) > 1:
         print_table(terminal_table(final_scores.table(data), left=["verdict"]))
-    if explanation := final_scores.explanation(data):
-        print(printable(explanation), end="\n\n")
-    for paper, found in groupby(claims.answers(data), key=lambda claim: claim.paper):
+        print(printable(final_scores.explanation(data)), end="\n\n")
+    answers, shared = claims.with_shared_conditions(claims.answers(data))
+    for paper, found in groupby(answers, key=lambda claim: claim.paper):
         print(f"Claims of {paper}:")
-        print(*(printable(f"- {claim}") for claim in found), sep="\n", end="\n\n")
+        print(*(printable(f"- {claim.headline}. {claim.text}") for claim in found), sep="\n", end="\n\n")
+    if shared:
+        print(printable(shared), end="\n\n")
     print(*map(printable, time_to_target.sentences(data)), sep="\n")
     # With one seed each, the command prints a table of single runs instead.
     if len(data.runs) > len(data.groups):

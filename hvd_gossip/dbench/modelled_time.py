@@ -17,6 +17,7 @@ from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import ADAPTIVE_TRAFFIC, TRAFFIC_OPTIONS, step_costs
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
 from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.migrations.clocks import hides_a_tenth
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
@@ -25,6 +26,10 @@ from hvd_gossip.utils import spec_string
 __all__ = ["delayed_part", "describe_machine", "machine_options", "mean_times", "on_machine"]
 
 SAMPLED_STEPS = 32
+OVERLAP_RULE = (
+    "Every method hides its exchange for as long as it computes beside it: allreduce for the backward pass, D-PSGD "
+    "with overlap for the forward pass, and order=awc with overlap or a delayed average for the whole step."
+)
 UNKNOWN_NAME = re.compile(r".*unknown (\w+ '[^']*'): expected one of .*")
 """The error for a name that is not registered. Its list of other names is of no use for a finished run."""
 
@@ -49,7 +54,8 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
         described = changed_clock(run.config["clock"], clock)
         if not described["compute_time"] and (seconds := measured[run.config["n"]]):
             described["compute_time"] = f"constant:seconds={seconds:.3g}"
-        if described == run.config["clock"] and "modelled_seconds" in run.records[0]:
+        is_recorded = described == run.config["clock"] and "modelled_seconds" in run.records[0]
+        if is_recorded and not (hides_a_tenth(run.records[0]) and may_overlap(run)):
             timed.append(run)
             continue
         nodes = run.config["clock"]["ranks_per_node"] if run.is_modelled else None
@@ -59,6 +65,10 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
         if clock:
             clock_model(run)
         elapsed, remarks = model_times(run)
+        if is_recorded and None in elapsed:
+            notes.append(f"{run.label}: its recorded times hide only a tenth of an overlapped exchange")
+            timed.append(run)
+            continue
         notes += remarks
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
         if has_other_nodes:
@@ -66,6 +76,17 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             records = [record | {"inter_node_bytes_per_step": None} for record in records]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))
+
+
+def may_overlap(run: Run) -> bool:
+    """Return whether a run has synchronous averages that overlap with its computation, other than allreduce's."""
+    if run.config["overlap"] or any(record.get("delayed_part") for record in run.records):
+        return True
+    try:
+        can = algorithm(run.config["algorithm"]).capabilities
+    except ValueError:
+        return False
+    return can.averages_later or (can.mixes_copy and can.mixes_parameters)
 
 
 def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
@@ -217,7 +238,7 @@ def describe_machine(runs: Sequence[Run]) -> str:
     if not runs[0].is_modelled:
         return "Times are measured on the ranks and exclude evaluation."
     if len({(repr(clock_of(run)), clock_of(run).parameters or run.info.get("parameters")) for run in runs}) > 1:
-        return "Times are modeled, but the runs assume different machines or models. See the options of each run."
+        return f"Times are modeled, but the options of the runs assume different machines or models. {OVERLAP_RULE}"
     clock = clock_of(runs[0])
     links, stragglers = configuration.as_list(clock.link), configuration.as_list(clock.stragglers)
     parts = (
@@ -227,4 +248,4 @@ def describe_machine(runs: Sequence[Run]) -> str:
         f"a model of {clock.parameters or runs[0].info.get('parameters', 0):,.0f} parameters",
     )
     advice = " Describe your machine with the --clock options." * (clock == ClockConfig())
-    return f"Times are modeled: {'; '.join(parts)}.{advice}"
+    return f"Times are modeled: {'; '.join(parts)}.{advice} {OVERLAP_RULE}"

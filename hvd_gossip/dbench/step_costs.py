@@ -221,8 +221,8 @@ def measure(
         return np.array([sim.traffic.bytes / WIDTH, clock.seconds])
 
     # An average that arrives late is waited for in the next period, and the first packed mean has more bits.
-    has_warmup = is_steady or method.capabilities.averages_later or has_four_bits
-    before = take(2 if controller else period * has_warmup)
+    warmup = 2 if controller else period if method.capabilities.averages_later or has_four_bits else 0
+    before = take(steps if is_steady else warmup)
     sent, seconds = ((take(steps) - before) / steps).tolist()
     # The simulator rounds no gradients to float16, which ranks do.
     return StepCost(sent / 2 if method.centralized and config.compression == "fp16" else sent, seconds)

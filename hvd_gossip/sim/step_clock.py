@@ -23,7 +23,7 @@ from hvd_gossip.graphs.analysis.cost import (
     tree_allreduce_cost,
 )
 from hvd_gossip.graphs.analysis.machine import Machine
-from hvd_gossip.graphs.analysis.step_time import FORWARD_PART, overlap_overhead
+from hvd_gossip.graphs.analysis.step_time import FORWARD_PART
 from hvd_gossip.graphs.topologies.cliques import Cliques, Nodes
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.graphs.topologies.lattices import Lattice, blocks_of
@@ -42,10 +42,8 @@ class StepClock:
 
     Replica i is through with step t at `T_i = max_j (T_j + c_j) + s`: c_j is the compute time, j runs over i and those
     that it receives from, and s are the seconds of the average by `hvd_gossip.graphs.analysis.cost`. An allreduce runs
-    over all replicas, and a dense lattice over the block of i and the adjacent blocks. If the average overlaps with the
-    computation, `T_i = max(T_i + c_i, max_j T_j + s) + o_i`, where o_i is the `overlap_overhead` of
-    `hvd_gossip.graphs.analysis.step_time`, as in `recommend`. A mean of gradients begins with the backward pass:
-    `T_i = max_j (T_j + max(c_j, FORWARD_PART c_j + s))`.
+    over all replicas, and a dense lattice over the block of i and the adjacent blocks. An average that overlaps with a
+    fraction h of the computation gives `T_i = max(T_i + c_i, max_j (T_j + (1 - h) c_j) + s)`.
 
     Args:
         mixer: of the replicas; `mixer` takes its place.
@@ -58,6 +56,7 @@ class StepClock:
         averages_later: whether what an algorithm leaves for later travels until it is needed.
         starts_delayed: whether gossip's delayed exact averages travel during the next step, as with `overlap`.
         during_backward: whether the average is a mean of gradients that travels during the backward pass.
+        during_forward: whether hidden averages must end with the forward pass, which uses their result.
 
     Attributes:
         mixer: averages as the mixer given, and tells the clock.
@@ -86,13 +85,18 @@ class StepClock:
         averages_later: bool = False,
         starts_delayed: bool = False,
         during_backward: bool = False,
+        during_forward: bool = False,
     ) -> None:
         self._during_backward = during_backward
+        self._overlapped_part = 0.0
+        if during_backward:
+            self._overlapped_part = 1 - FORWARD_PART
+        elif is_hidden:
+            self._overlapped_part = FORWARD_PART if during_forward else 1.0
         self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later, starts_delayed)
         self._arrivals = np.zeros(mixer.size)
-        # The seconds of background exchanges that no computation has overlapped yet.
-        self._backlog = np.zeros(mixer.size)
-        self._compute_times, self._machine, self._is_hidden = compute_times, machine or Machine(), is_hidden
+        self._compute_times = compute_times
+        self._machine = machine or Machine()
         self.times, self.pace, self._staleness = np.zeros(mixer.size), Pace(mixer.size), delay * (mixer.size - 1)
         self._averaged, self._exchange_seconds, self._exchanges = self.times, 0.0, 0
         self._group_cost = lru_cache(maxsize=64)(group_cost)
@@ -118,41 +122,23 @@ class StepClock:
         """
         start = self.times
         compute = self._compute_times(step) * has_batch
-        overhead = self._overlap_backlog(compute)
-        computed = start + compute + overhead
-        self._averaged = start if self._is_hidden else computed
-        if self._during_backward:
-            self._averaged = start + FORWARD_PART * compute
+        computed = start + compute
+        overlapped = self._overlapped_part * compute
+        self._averaged = computed - overlapped
         self._exchange_seconds = 0.0
         self._exchanges = 0
         yield
-        exchange = self._exchange_seconds
-        self.times = np.maximum(computed, self._averaged)
-        busy = compute + overhead + exchange
-        if self._during_backward:
-            # The last bucket needs the gradients of the slowest replica.
-            self.times = np.maximum(self.times, computed.max())
-            busy = np.maximum(compute, FORWARD_PART * compute + exchange)
-            # As on ranks, only the part that holds up the step counts.
-            exchange = busy - compute
-        if self._is_hidden:
-            delay = overlap_overhead(compute, exchange)
-            self.times += delay
-            busy = np.maximum(compute + overhead, exchange) + delay
+        exposed = np.maximum(self._exchange_seconds - overlapped, 0)
+        # The last bucket of a mean needs the gradients of the slowest replica.
+        self.times = np.maximum(computed.max() if self._during_backward else computed, self._averaged)
         pace = self.pace
         for rank in np.flatnonzero(has_batch).tolist():
             pace.count_step(rank, self._staleness)
         pace.exchanges += self._exchanges
         pace.compute_seconds += compute
-        pace.exchange_seconds += exchange + overhead
-        pace.wait_seconds += np.maximum(self.times - start - busy, 0)
-
-    def _overlap_backlog(self, compute: np.ndarray) -> np.ndarray:
-        """Run background exchanges during a computation, and return the seconds by which both are delayed."""
-        overhead = overlap_overhead(compute, self._backlog)
-        self._backlog = np.maximum(self._backlog - compute, 0)
-        self._arrivals = self._arrivals + overhead
-        return overhead
+        # As on ranks, only the part of a mean that holds up the step counts.
+        pace.exchange_seconds += exposed if self._during_backward else self._exchange_seconds
+        pace.wait_seconds += np.maximum(self.times - computed - exposed, 0)
 
     @contextmanager
     def in_background(self) -> Iterator[None]:
@@ -163,14 +149,12 @@ class StepClock:
         self._averaged = np.maximum(averaged, self._arrivals)
         yield
         self._arrivals = self._averaged
-        self._backlog = self._backlog + (self._exchange_seconds - exchange_seconds)
         self._averaged = averaged
         self._exchange_seconds = exchange_seconds
 
     def wait_for_background(self) -> None:
         """Let each replica wait for its background averages."""
         self._averaged = np.maximum(self._averaged, self._arrivals)
-        self._backlog = np.zeros_like(self._backlog)
 
     def allreduce(self, nbytes: float) -> None:
         """Wait for all replicas and their allreduce, over a ring or a tree, whichever is faster."""
@@ -214,17 +198,11 @@ class StepClock:
 
     def state_dict(self) -> dict[str, Any]:
         """Return times and counts."""
-        return {
-            "times": self.times.tolist(),
-            "pace": self.pace.state_dict(),
-            "arrivals": self._arrivals.tolist(),
-            "backlog": self._backlog.tolist(),
-        }
+        return {"times": self.times.tolist(), "pace": self.pace.state_dict(), "arrivals": self._arrivals.tolist()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
         self.times, self._arrivals = np.array(state["times"]), np.array(state.get("arrivals", state["times"]))
-        self._backlog = np.array(state.get("backlog", np.zeros_like(self.times)))
         self.pace.load_state_dict(state["pace"])
 
 

@@ -37,7 +37,8 @@ STEPS_PER_TURN = 3
 PAYLOAD = 1 / 1.06
 """The fraction of a link's bandwidth that the headers of Ethernet, IP and TCP leave."""
 OVERLAPPED = {
-    "train, overlapped D-PSGD": TrainConfig(algorithm="dpsgd:order=awc", graph="ring", overlap=True),
+    "train, overlapped D-PSGD": TrainConfig(algorithm="dpsgd", graph="ring", overlap=True),
+    "train, likewise in order awc": TrainConfig(algorithm="dpsgd:order=awc", graph="ring", overlap=True),
     "train, delay-by-one": TrainConfig(algorithm="delay_by_one", overlap=True),
 }
 

@@ -6,7 +6,6 @@ from adaptive_reference import OPTIMIZERS, batch, build_model, flat, gradients, 
 from quadratics import Quadratics, run
 
 from hvd_gossip.dbench.step_costs import step_costs
-from hvd_gossip.graphs.analysis.step_time import HIDDEN
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train.options import ClockConfig, TrainConfig
 
@@ -61,4 +60,4 @@ def test_the_clock_overlaps_the_average_without_the_option(bandwidth):
     blocking = cost("local_sgd:period=1")
     assert ours.bytes == blocking.bytes
     assert ours.seconds == pytest.approx(cost("dpsgd:order=awc", graph="complete", overlap=True).seconds, rel=1e-3)
-    assert ours.seconds == pytest.approx(blocking.seconds - HIDDEN * min(1, blocking.seconds - 1))
+    assert ours.seconds == pytest.approx(blocking.seconds - min(1, blocking.seconds - 1))

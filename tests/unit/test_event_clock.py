@@ -235,14 +235,14 @@ def synchronous(n, machine, method="dpsgd", graph="ring", stragglers=(), hidden=
 
 
 def test_a_synchronous_step_takes_computation_and_links():
-    """By the formulas of `graphs.analysis.cost`; overlap saves a tenth of the shorter of the two."""
+    """By the formulas of `graphs.analysis.cost`; overlap saves the shorter of the two."""
     n, steps = 8, 5
     for machine in (SLOW, Machine(1, FREE, Link(1.0, 1e6))):
         clock, nbytes = synchronous(n, machine, steps=steps)
         gossip = gossip_cost(ring(n), nbytes, machine, 1).seconds
         assert clock.seconds == pytest.approx(steps * (0.1 + gossip))
         clock, _ = synchronous(n, machine, "delayed", hidden=True, steps=steps)
-        assert clock.seconds == pytest.approx(steps * (0.1 + gossip - 0.1 * min(0.1, gossip)))
+        assert clock.seconds == pytest.approx(steps * max(0.1, gossip))
         clock, _ = synchronous(n, machine, "allreduce", steps=steps)
         allreduce = min(cost(n, nbytes, machine, 1).seconds for cost in (ring_allreduce_cost, tree_allreduce_cost))
         assert clock.seconds == pytest.approx(steps * (0.1 + allreduce))
@@ -294,7 +294,7 @@ def test_a_trace_is_replayed_in_order(tmp_path):
         ({"compute_time": "constant:seconds=0"}, "seconds = 0, expected a number from"),
         ({"compute_time": "lognormal"}, "mean"),
         ({"compute_time": "gamma:mean=1"}, "unknown compute time 'gamma'"),
-        ({"compute_time": "trace:path=/nowhere"}, "the file cannot be read"),
+        ({"compute_time": "trace:path=/nowhere"}, "cannot be read"),
         ({"stragglers": "slow:rank=4,factor=10"}, "rank must be between 0 and 3"),
         ({"stragglers": ["pause:probability=2,seconds=1"]}, "probability = 2"),
         ({"link": "inter_node:speed=3"}, "speed"),

@@ -119,3 +119,14 @@ def test_allreduce_is_timed_whatever_graph_it_was_given() -> None:
     [timed], notes = modelled_time.on_machine([finished_run(algorithm="allreduce", graph="mine")], CLOCK)
     assert timed.elapsed[-1] == pytest.approx(20 * (0.5 / 3 + 2 * 7 / 8))
     assert not notes
+
+
+def test_stored_times_that_hide_a_tenth_of_an_exchange_are_modeled_again() -> None:
+    clock = ClockConfig(**CLOCK)
+    overlapped = finished_run(times=(24.5, 49.0), clock=clock, algorithm="dpsgd:order=awc", overlap=True)
+    blocking = finished_run(times=(25.5, 51.0), clock=clock)
+    timed, notes = modelled_time.on_machine([overlapped, blocking], {})
+    assert [run.elapsed[-1] for run in timed] == pytest.approx([40, 51])
+    assert not notes
+    overlapped.records[0]["inter_node_bytes_per_step"] = 8.0
+    assert modelled_time.on_machine([overlapped], {}) == ([overlapped], [])

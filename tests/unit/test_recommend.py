@@ -231,7 +231,8 @@ def predicted_ms(row):
         "DiLoCo": times.in_turn(mean, period),
         "one peer": times.in_turn(pair, period),
         "NoLoCo": times.in_turn(pair, period),
-        "overlap": times.overlapped(pair),
+        # These ranks computed on the cores that also had to carry the exchange, so overlap hid next to nothing.
+        "overlap": times.in_turn(pair),
         "fit_to_link": times.fitted_to_link(),
         "AD-PSGD": times.asynchronous(pair, period),
     }
@@ -302,8 +303,8 @@ def test_ada_says_which_part_of_its_run_is_counted(n, ranks_per_node, graph, exp
     ("arguments", "expected", "has_allreduce"),
     [
         (
-            "-n 96 --ranks_per_node 6 --compute 0.1 base_k:k=4 one_peer_exponential",
-            "one_peer_exponential is faster (116.7 vs. 120.8 ms), but mixes more slowly (steps to consensus: 4 vs. 2)",
+            "-n 96 --ranks_per_node 6 --compute 0.039 base_k:k=4 one_peer_exponential",
+            "one_peer_exponential is faster (39 vs. 39.86 ms), but mixes more slowly (steps to consensus: 31 vs. 4)",
             True,
         ),
         ("-n 1008 ring complete", "ring is faster (16.39 vs. 18.39 ms), but mixes more slowly", False),

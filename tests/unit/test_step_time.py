@@ -11,7 +11,6 @@ from hvd_gossip.dbench.step_costs import step_costs
 from hvd_gossip.graphs.analysis.cost import staged_mean_seconds
 from hvd_gossip.graphs.analysis.machine import Link, Machine, parse_links
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Recommendation, recommend
-from hvd_gossip.graphs.analysis.step_time import HIDDEN
 from hvd_gossip.mixing.packed_means import stages
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
 
@@ -65,13 +64,13 @@ def test_recommend_and_the_clock_agree_on_a_run_of_ada(asked: str, epochs: int) 
 
 
 def test_recommend_and_the_clock_agree_on_periodic_methods() -> None:
-    result = recommended(1.25e9)
+    result = recommended(125e6)
     graph = next(choice.graph for choice in result.choices if choice.graph in GRAPHS)
     periodic = {options: seconds for options, seconds in result.faster.items() if "period=" in options}
     assert len(periodic) == 2
     for options, seconds in periodic.items():
         algorithm = options.removeprefix("--algorithm ")
-        assert clocked(1.25e9, graph=graph, algorithm=algorithm) == pytest.approx(seconds)
+        assert clocked(125e6, graph=graph, algorithm=algorithm) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("bandwidth", [125e6, 12.5e9])
@@ -81,7 +80,7 @@ def test_a_late_average_saves_as_much_as_any_overlap(bandwidth: float, overlap: 
     blocking = 4 * clocked(bandwidth, algorithm="diloco:period=4")
     overlapped = 4 * clocked(bandwidth, algorithm="diloco:period=4,delay=2", overlap=overlap)
     exchange = blocking - 4 * COMPUTE
-    assert blocking - overlapped == pytest.approx(HIDDEN * min(2 * COMPUTE, exchange))
+    assert blocking - overlapped == pytest.approx(min(2 * COMPUTE, exchange))
 
 
 @pytest.mark.parametrize(("nodes", "vectors"), [((), 4), ((0, 0, 0, 0, 1, 1, 1, 1), 1)])
@@ -97,7 +96,7 @@ def test_delayed_exact_averages_run_in_the_background_only_with_overlap() -> Non
         config = TrainConfig(n=4, epochs=1, clock=clock, algorithm="adaptive_groups:delay=true", overlap=overlap)
         return step_costs(config, 1e6, 100, [{"group_steps": {"4": 100}, "delayed_part": delayed_part}])[0].seconds
 
-    assert [seconds(0, True), seconds(1, False), seconds(1, True)] == pytest.approx([2, 2, 2 - HIDDEN])
+    assert [seconds(0, True), seconds(1, False), seconds(1, True)] == pytest.approx([2, 2, 1])
 
 
 @pytest.mark.parametrize(

@@ -65,9 +65,8 @@ def latex_table(rows: Rows, caption: str) -> str:
     alignment = ["r" if is_number else "l" for is_number in has_numbers(rows)]
 
     def line(cells: list[object], width: int) -> str:
-        return (
-            " & ".join(latex_cell(str(cell), side, width) for cell, side in zip(cells, alignment, strict=True)) + r" \\"
-        )
+        texts = (latex_cell(str(cell), side, width) for cell, side in zip(cells, alignment, strict=True))
+        return " & ".join(texts) + r" \\"
 
     headings, *body = lines(rows)
     return LATEX_TABLE.format(

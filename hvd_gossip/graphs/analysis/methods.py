@@ -144,7 +144,7 @@ def gossip_method(training: Training, memory_bandwidth: float, delayed_part: flo
     exchange = max(mean_seconds(training, FEW_BITS / 8), host_seconds(training, GOSSIP))
     kernels = KERNEL_BYTES[GOSSIP] * training.parameters / memory_bandwidth
     blocking = times.in_turn(exchange) + kernels
-    delayed = times.delayed(exchange) + kernels
+    delayed = times.overlapped(exchange) + kernels
     if delayed_part is None:
         return Method(GOSSIP, "", blocking, STEPS[GOSSIP], kernels, GOSSIP_COPIES, delayed)
     seconds = delayed_part * delayed + (1 - delayed_part) * blocking

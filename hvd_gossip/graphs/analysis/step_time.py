@@ -1,34 +1,22 @@
 """The model of a training step's duration that `recommend`, the simulator's clock and DBench share.
 
-A step takes its computation plus its exchange (see `cost`). Overlap saves `HIDDEN` of the time in which both run.
-`HIDDEN` and `FITTED_TO_LINK` are fitted to the measurements on slow links in `tests/unit/slow_links.csv`.
+A step takes its computation plus its exchange (see `cost`). An overlapped exchange is hidden for as long as the
+computation beside it lasts, as on a host whose cores are idle while a GPU computes.
 """
 
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import numpy as np
+__all__ = ["FORWARD_PART", "StepTimes"]
 
-__all__ = ["FORWARD_PART", "HIDDEN", "StepTimes", "overlap_overhead"]
-
-HIDDEN = 0.1
-"""The fraction of the shorter of exchange and computation that overlap saves. On CPUs, both compete for the cores."""
 FORWARD_PART = 1 / 3
 """The backward pass takes twice as long as the forward pass."""
 FITTED_TO_LINK = 0.25
-"""The time that `fit_to_link` adds to a step, as a fraction of the computation."""
+"""The time that `fit_to_link` adds to a step, over the computation, fitted to `tests/unit/slow_links.csv`."""
 SELDOM, MAX_PERIOD = 0.1, 100
 """An exchange is seldom if it adds this part of the computation at most; no longer period is proposed."""
-
-
-def overlap_overhead(compute: Any, exchange: Any) -> Any:
-    """Return the seconds by which a computation and an exchange delay each other when they run at the same time.
-
-    Both arguments are seconds, as numbers or as arrays with one value per replica.
-    """
-    return (1 - HIDDEN) * np.minimum(compute, exchange)
 
 
 class StepTimes(NamedTuple):
@@ -49,18 +37,13 @@ class StepTimes(NamedTuple):
         return self.slowdown * self.compute + exchange / period
 
     def overlapped(self, exchange: float) -> float:
-        """Return a step whose exchange overlaps with the computation."""
-        compute = self.slowdown * self.compute
-        return float(max(compute, exchange) + overlap_overhead(compute, exchange))
+        """Return a step whose exchange overlaps with all of the computation."""
+        return max(self.slowdown * self.compute, exchange)
 
     def during_backward(self, exchange: float) -> float:
         """Return a step whose exchange begins with the backward pass, as a mean of gradients does."""
         compute = self.slowdown * self.compute
         return max(compute, FORWARD_PART * compute + exchange)
-
-    def delayed(self, exchange: float) -> float:
-        """Return a step whose exchange hides behind the whole next step."""
-        return max(self.slowdown * self.compute, exchange)
 
     def fitted_to_link(self) -> float:
         """Return a step that sends as much as the link carries meanwhile."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.cli import launch, remote, restarts
-from hvd_gossip.cli.hosts import Host, format_hosts, read_hosts
+from hvd_gossip.cli.hosts import format_hosts, read_hosts
 from hvd_gossip.cli.launch import Ranks
 from hvd_gossip.cli.mpirun import mpi_family, mpirun_kind, mpirun_version
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
@@ -25,7 +25,7 @@ from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.membership.decisions import Limits
 from hvd_gossip.membership.discovery import Discovery
 from hvd_gossip.membership.driver import Driver
-from hvd_gossip.membership.hosts import LOCAL_HOST, count_slots, merge_hosts, usable_hosts
+from hvd_gossip.membership.hosts import LOCAL_HOST, Host, count_slots, merge_hosts, usable_hosts
 from hvd_gossip.utils.private_files import check_owner, is_private
 
 __all__ = ["is_elastic", "run"]

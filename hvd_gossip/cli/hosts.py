@@ -15,7 +15,7 @@ from hvd_gossip.cli.mpirun import mpirun_kind, mpirun_version
 from hvd_gossip.membership.hosts import Host, merge_hosts, parse_host, without_comment
 from hvd_gossip.utils.text_files import read_lines
 
-__all__ = ["Host", "batch_hostfile", "prepare_hostfile", "read_hosts"]
+__all__ = ["batch_hostfile", "format_hosts", "prepare_hostfile", "read_hosts"]
 
 MAX_LINE = 4096
 

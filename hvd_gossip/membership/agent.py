@@ -32,6 +32,8 @@ from hvd_gossip.membership.messages import Report
 from hvd_gossip.membership.preloader import peer_of
 from hvd_gossip.utils.private_files import is_private
 
+FLAGS = ("has_started", "has_left", "is_preempted", "has_failed", "has_finished", "has_resumed", "is_training")
+"""The fields of `Report` that are true if any rank has set them."""
 REPORT_SECONDS = 0.5
 KILL_SECONDS = 5.0
 """Time for killed ranks to free their memory. One that hangs in a driver must not keep the job from going on."""
@@ -39,20 +41,13 @@ KILL_SECONDS = 5.0
 
 @dataclass
 class Rank:
-    """A process that has connected. It sends the fields from `attempt` on, which are those of `Report`."""
+    """A process that has connected. It sends the fields from `attempt` on, and the `FLAGS` that it has set."""
 
     pid: int
     stopped_since: float | None = None
     attempt: int = 0
     waiting_since: float | None = None
     commits: int = 0
-    has_started: bool = False
-    has_left: bool = False
-    is_preempted: bool = False
-    has_failed: bool = False
-    has_finished: bool = False
-    has_resumed: bool = False
-    is_training: bool = False
 
     def kill(self) -> None:
         # A process outside this namespace has the number 0, which would stand for the agent's own process group.
@@ -185,13 +180,7 @@ class Agent:
             waited=max(waits, default=0.0),
             stopped=max(stops, default=0.0),
             commits=max((rank.commits for rank in ranks), default=0),
-            has_started=any(rank.has_started for rank in ranks),
-            has_left=any(rank.has_left for rank in ranks),
-            is_preempted=any(rank.is_preempted for rank in ranks),
-            has_failed=any(rank.has_failed for rank in ranks),
-            has_finished=any(rank.has_finished for rank in ranks),
-            has_resumed=any(rank.has_resumed for rank in ranks),
-            is_training=any(rank.is_training for rank in ranks),
+            **{name: any(vars(rank).get(name) for rank in ranks) for name in FLAGS},
         )
 
 

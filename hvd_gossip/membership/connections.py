@@ -27,10 +27,25 @@ from hvd_gossip.membership.commits import (
 )
 from hvd_gossip.membership.messages import Report
 
-__all__ = ["Connection"]
+__all__ = ["Connection", "kill_after"]
 
 CLOSE_SECONDS = 5.0
 """Time for an agent to clean up, after which its remote shell is killed."""
+
+
+def kill_after(process: subprocess.Popen[bytes], seconds: float) -> threading.Thread:
+    """Start a thread that waits for a process to end, and kills its process group if that takes too long."""
+
+    def wait() -> None:
+        try:
+            process.wait(seconds)
+        except subprocess.TimeoutExpired:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    thread = threading.Thread(target=wait, daemon=True)
+    thread.start()
+    return thread
 
 
 class Connection:
@@ -94,18 +109,8 @@ class Connection:
 
     def close(self) -> threading.Thread:
         """End the agent, and return a thread that waits for that."""
-
-        def wait() -> None:
-            try:
-                self._process.wait(CLOSE_SECONDS)
-            except subprocess.TimeoutExpired:
-                os.killpg(self._process.pid, signal.SIGKILL)
-                self._process.wait()
-
         self._input.close()
-        thread = threading.Thread(target=wait, daemon=True)
-        thread.start()
-        return thread
+        return kill_after(self._process, CLOSE_SECONDS)
 
     def _run(self, text: str, seconds: float, **streams: Any) -> bytes:
         command = [*self._shell, f"cd {shlex.quote(self._folder)} && {text}"]

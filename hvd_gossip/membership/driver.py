@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import queue
 import shutil
 import signal
@@ -19,7 +18,7 @@ from typing import Protocol
 
 from hvd_gossip.membership import messages
 from hvd_gossip.membership.commits import list_commits, rating
-from hvd_gossip.membership.connections import Connection
+from hvd_gossip.membership.connections import Connection, kill_after
 from hvd_gossip.membership.decisions import Limits, Membership
 from hvd_gossip.membership.discovery import Discovery
 from hvd_gossip.membership.messages import Action, Exit, Report
@@ -208,18 +207,9 @@ class Driver:
         """End mpirun in the background, since the next one need not wait for it."""
         mpirun = self._mpirun
         self._mpirun = None
-        if mpirun is None or mpirun.poll() is not None:
-            return
-
-        def wait() -> None:
-            try:
-                mpirun.wait(KILL_SECONDS)
-            except subprocess.TimeoutExpired:
-                os.killpg(mpirun.pid, signal.SIGKILL)
-
-        mpirun.terminate()
-        self._threads.append(threading.Thread(target=wait, daemon=True))
-        self._threads[-1].start()
+        if mpirun and mpirun.poll() is None:
+            mpirun.terminate()
+            self._threads.append(kill_after(mpirun, KILL_SECONDS))
 
     def _finish(self, end: Exit) -> None:
         """Save the last commit unless the job has succeeded, in which case it is removed."""

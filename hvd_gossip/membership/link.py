@@ -111,7 +111,7 @@ def is_asked_to_leave() -> bool:
 
 
 def note(**facts: Any) -> None:
-    """Tell the agent some facts; `Rank` in `hvd_gossip.membership.agent` lists them."""
+    """Tell the agent some facts; `Rank` and `FLAGS` in `hvd_gossip.membership.agent` list them."""
     if _connection is not None:
         # A job whose agent has died is about to be ended.
         with _lock, suppress(OSError):

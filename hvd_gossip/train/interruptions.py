@@ -119,7 +119,6 @@ class Interruptions:
     Args:
         is_first: return whether this is process 0, which asks for checkpoints; another one can take its place.
         compare: return the largest of some numbers that all processes have given, perhaps in an earlier call.
-        interval: seconds from one checkpoint to the next, 0 for none.
         has_diverged: return whether this process has seen that the run diverges.
         describe_saved: return a sentence on the newest checkpoint.
         wants_checkpoint: return whether this process asks for a checkpoint now; it is called at most once per vote.
@@ -129,16 +128,15 @@ class Interruptions:
         self,
         is_first: Callable[[], bool],
         compare: Callable[[Sequence[int]], Sequence[int]],
-        interval: float = 0.0,
         has_diverged: Callable[[], bool] = lambda: False,
         describe_saved: Callable[[], str] = str,
         wants_checkpoint: Callable[[], bool] = lambda: False,
     ) -> None:
         self._describe_saved = describe_saved
-        self._is_first, self._compare, self._interval = is_first, compare, interval
+        self._is_first = is_first
+        self._compare = compare
         self._has_diverged = has_diverged
         self._wants_checkpoint = wants_checkpoint
-        self._last_save = time.monotonic()
         self._signal = StopSignal(self._announce)
         self._votes = VoteSchedule()
 
@@ -173,18 +171,14 @@ class Interruptions:
         return self.has_signal or link.is_asked_to_leave()
 
     def own(self, is_due: bool = False) -> Request:
-        """Return what this process asks for now; a checkpoint where it is due, and once for each interval."""
+        """Return what this process asks for now."""
         if self.wants_to_stop():
             return Request.STOP
         if self._has_diverged():
             return Request.END_DIVERGED
         if (is_due and self._is_first()) or self._wants_checkpoint():
             return Request.SAVE
-        now = time.monotonic()
-        if not self._interval or not self._is_first() or now - self._last_save < self._interval:
-            return Request.NOTHING
-        self._last_save = now
-        return Request.SAVE
+        return Request.NOTHING
 
     def after_step(self, is_due: bool = False, stage: int = 0) -> tuple[Request, int]:
         """Return what all processes do now, after a step, and the largest stage of any of them.

@@ -48,6 +48,9 @@ def test_the_sdist_has_what_the_readme_names_and_its_wheel_knows_its_version(tmp
     needed = [*named, "mpi_scripts/horovod-toolchain.cmake", "tests/jobs/conftest.py"]
     assert [name for name in needed if not (sources / name).exists()] == []
     installed = build("wheel", sources)
+    script = call(installed, sys.executable, "-m", "hvd_gossip", "job", "pbs").stdout
+    assert "start_ranks() {" in script
+    assert "start_ranks() {" in (sources / "mpi_scripts/launchers/common.sh").read_text()
     assert papers.FILES
     for paper in papers.FILES.values():
         assert (installed / "hvd_gossip/dbench/papers" / paper.name).read_text() == paper.read_text()

@@ -21,7 +21,7 @@ from harness import ROOT, SCRIPTS, Job, assert_same_run, records, start
 from image_folders import write_cifar
 from test_containers import build_sif
 
-from hvd_gossip.dbench.resources import without_resources
+from hvd_gossip.dbench.experiment_file import without_resources
 
 LIMIT = 300
 """Seconds after which a job counts as hanging; four ranks import PyTorch at the same time."""

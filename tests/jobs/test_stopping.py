@@ -12,11 +12,11 @@ from harness import LIMIT, SCRIPTS, finish, restore_signals, start
 from nodes import wait_for
 
 
-def launch(*words):
+def launch(*words, cwd=None):
     """Start `hvd-gossip launch` in a process group of its own, as a shell does."""
-    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "cwd": cwd}
     command = ["hvd-gossip", "launch", *map(str, words)]
-    return subprocess.Popen(command, **streams, text=True, start_new_session=True, preexec_fn=restore_signals)
+    return subprocess.Popen(command, **options, text=True, start_new_session=True, preexec_fn=restore_signals)
 
 
 @pytest.mark.sampled(2)
@@ -42,6 +42,21 @@ def test_a_rank_that_ignores_ctrl_c_ends_with_a_second_signal(tmp_path, second):
     process.send_signal(second)
     assert finish(process).status == (130 if second == signal.SIGINT else -second)
     rank.wait(LIMIT)
+
+
+def test_ctrl_c_ends_an_elastic_job_at_its_next_commit(python, tmp_path):
+    process = launch("--min-np", "1", *python, SCRIPTS / "elastic_training.py", cwd=tmp_path)
+    wait_for((tmp_path / "steps").exists, "the job does not train", LIMIT)
+    os.killpg(process.pid, signal.SIGINT)
+    job = finish(process)
+    assert job.status == 130, job.text
+    assert "stopped by a signal" in job.err and "the last commit is kept" in job.err
+
+
+def test_a_rank_that_has_saved_waits_for_a_slower_one(run):
+    job = run(2, SCRIPTS / "saves_slowly.py")
+    assert (job.status, job.out) == (75, "saved\n"), job.text
+    assert "still running" not in job.err
 
 
 def test_survivors_stop_in_the_same_step(python):

@@ -38,7 +38,7 @@ def prepared(path: Path) -> str:
         CLEAN.replace("\n", "\r\n").encode(),
         b"node1:4\nnode2:2",
         b"node1 4\nnode2 cpu=2\n",
-        b"# M\xfcnchen\n\n  node1\tslots = 4  # new\nnode2\nnode2 // again\n",
+        b"# M\xc3\xbcnchen\n\n  node1\tslots = 4  # new\nnode2\nnode2 // again\n",
         b"node1:2\nnode2:2\nnode1:2\n",
     ],
 )

@@ -279,7 +279,7 @@ def test_a_name_that_is_given_twice_is_refused(tmp_path):
 
 def test_files_that_hold_no_experiment(tmp_path):
     path = tmp_path / "experiment.yaml"
-    with pytest.raises(ValueError, match="The file .* does not exist"):
+    with pytest.raises(ValueError, match="experiment.yaml cannot be read: No such file"):
         experiment_file.read(path)
     path.write_text("- 1")
     with pytest.raises(ValueError, match="holds a list. Expected one NAME: VALUE option"):

@@ -100,6 +100,7 @@ class Events:
             # The metric's column on the page of hyperparameters follows its curve.
             for summary in hparams(options, {f"{metric.name}/averaged model": 0.0}):
                 self._epochs.add(0, summary=summary)
+        self.flush()
 
     def step(self, record: dict[str, Any]) -> None:
         """Add the record of a step."""

@@ -39,6 +39,7 @@ def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
         starts_delayed=starts_delayed,
         # Ranks that may die average only in the step.
         during_backward=isinstance(sim.requested_algorithm, Allreduce) and not config.failures,
+        during_forward=can.overlaps_forward and not can.overlaps_backward,
     )
     sim.mixer = clock.mixer
     return clock

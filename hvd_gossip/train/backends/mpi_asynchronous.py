@@ -41,6 +41,7 @@ class AsynchronousMPIBackend(MPIBackend):
         self._counters = ranks.attempt(partial(Counters, ranks, config.epochs + len(Request)))
         self._requests, self._known_requests = config.epochs, [0] * len(Request)
         self._taken = 0
+        self._seconds = 0.0
         self._request = Request.NOTHING
         self._replicas = ranks.size
         super().__init__(setup, ranks, self._take if self._is_dynamic else None)
@@ -96,7 +97,8 @@ class AsynchronousMPIBackend(MPIBackend):
             What interrupts the epoch on all ranks, or nothing where it is done.
         """
         self.optimizer.gossip.cancel_pending()
-        self._seconds = time.perf_counter() - self._start
+        # A checkpoint divides the epoch into several parts.
+        self._seconds += time.perf_counter() - self._start
         request = max(self.group.allgather(self._request))
         self._known_requests = self._counters.values()[self._requests :].tolist()
         self._request = Request.NOTHING
@@ -124,4 +126,5 @@ class AsynchronousMPIBackend(MPIBackend):
         """Return what each replica has done at its own pace in this epoch, and which ranks have died, if any."""
         record = self._mixer.record()
         record["compute_seconds"] = [self._seconds - record["wait_seconds"][0]]
+        self._seconds = 0.0
         return {"asynchrony": join_records(self.group.allgather(record)), **super().details()}

@@ -179,14 +179,15 @@ def unchanged(values: Values) -> Values:
 
 
 def state_after_3(state: Values) -> Values:
-    """Format 3 may lack the optimizer's layout and the first loss, and has fewer counts of an epoch that is under way.
+    """Format 3 may lack the optimizer's layout and the first loss, and holds less of an epoch that is under way.
 
     The layout then has no class and no groups to compare, and the optimizers of a simulation count as stacked.
     """
     current = state["current"]
     if steps := current.get("step"):
         current = {**current, "steps_taken": steps, "traffic": {**current["traffic"], "inter_node_bytes": math.nan}}
-    return {"optimizer_layout": [[], [], True], "first_loss": None, **state, "current": current}
+    replicas = {"deaths": None, **state["replicas"]}
+    return {"optimizer_layout": [[], [], True], "first_loss": None, **state, "replicas": replicas, "current": current}
 
 
 class Migration(NamedTuple):

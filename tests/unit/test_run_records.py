@@ -78,6 +78,18 @@ def test_figures_per_step_count_the_steps_of_the_survivors():
     assert (record["steps_taken"], record["neighbors_per_step"], record["bytes_per_step"]) == (8, 2, 2 * MODEL)
 
 
+@pytest.mark.parametrize("step", [3, 4])
+def test_a_simulation_resumes_exactly_after_deaths_in_the_same_epoch(step):
+    options = "--graph ring --failures 1@2,5@3 --checkpoint_every 1 --keep_checkpoints 99"
+    whole = simulate(options)
+    for position, place in checkpoint.complete_checkpoints(Path("run/checkpoints")):
+        if position > (0, step):
+            shutil.rmtree(place)
+    names = ("loss", "train_loss", "steps_taken", "bytes_per_step", "failures")
+    for record, expected in zip(simulate(options), whole, strict=True):
+        assert list(map(record.get, names)) == list(map(expected.get, names))
+
+
 def test_figures_per_step_survive_another_number_of_replicas_within_an_epoch():
     options = "--graph ring --algorithm dpsgd --elastic true --epochs 1 --checkpoint_every 3"
     simulate(options)

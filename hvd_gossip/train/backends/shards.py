@@ -208,10 +208,25 @@ class Shards:
         parts = {replica: left[index :: self.living] for index, replica in enumerate(self._dealt)}
         for replica, part in parts.items():
             self._dealt[replica] += part
+        self._follow_dealt()
+        return max(map(len, parts.values()))
+
+    def _follow_dealt(self) -> None:
         self._own = [batches for batches in self._own if batches.rank in self._dealt]
         self.lengths = [len(batches) + len(self._dealt[batches.rank]) for batches in self._own]
         self._restart_loader()
-        return max(map(len, parts.values()))
+
+    def dealt_state(self) -> dict[str, Any]:
+        """Return how the batches of this epoch are divided after a death."""
+        return {"size": self.size, "dealt": self._dealt, "positions": self._positions}
+
+    def resume_dealt(self, epoch: int, step: int, state: dict[str, Any]) -> None:
+        """Go on where `dealt_state` was taken, in a process that has all replicas."""
+        self.divide(state["size"], range(state["size"]))
+        self.start(epoch, step)
+        self._dealt = state["dealt"]
+        self._positions = state["positions"]
+        self._follow_dealt()
 
     def all_inputs(self, epoch: int) -> Iterator[Iterator[Any]]:
         """Yield the inputs of a whole epoch, replica by replica."""

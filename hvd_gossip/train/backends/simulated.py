@@ -100,6 +100,7 @@ class SimulatedBackend(Backend):
         self.norms = NormRecorder(list(self.sim.stack.parameters), measure, config.norms_every)
         self.sim.observers.append(self._observe_norms)
         self._loaded: list[Batch | None] = []
+        self._saved_deaths: dict[str, Any] | None = None
         has_clock = config.clock != ClockConfig() and not setup.algorithm.asynchronous
         if isinstance(self.sim.mixer, FourBitMixer):
             self.sim.mixer.place_on(tuple(self.nodes))
@@ -117,6 +118,12 @@ class SimulatedBackend(Backend):
         self.sim.epoch = epoch
         self.sim.stack.train()
         super().start_epoch(epoch, step)
+        if self._saved_deaths:
+            self._shards.resume_dealt(epoch, step, self._saved_deaths["shards"])
+            self._died = self._saved_deaths["entries"]
+            self._epoch_replicas = self._shards.size
+            self._epoch_steps = max(self._shards.lengths)
+            self._saved_deaths = None
 
     def load_batches(self) -> bool:
         """Load the next batch of each replica that has one left."""
@@ -230,6 +237,8 @@ class SimulatedBackend(Backend):
             "clock": clock,
             **super().state_dict(),
             "numbers": self._numbers,
+            # The record of an epoch takes the entries, so these are deaths in the epoch that is under way.
+            "deaths": {"entries": self._died, "shards": self._shards.dealt_state()} if self._died else None,
         }
 
     def _with_new_replicas(self, state_dict: dict[str, Any], numbers: list[int]) -> dict[str, Any]:
@@ -254,6 +263,7 @@ class SimulatedBackend(Backend):
             state_dict = self._with_new_replicas(state_dict, numbers)
         elif len(numbers) < self.replicas:
             self._keep(numbers)
+            self._saved_deaths = state_dict["deaths"]
         self.sim.load_state_dict(state_dict["simulator"])
         self._shards.set_random_states(state_dict["augmentation"])
         if self._clock:

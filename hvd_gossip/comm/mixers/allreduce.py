@@ -90,6 +90,8 @@ class AllreduceMixer(RankMixer):
         self.traffic.time_on(parameters.buffers)
         if self.uses_horovod and self.horovod is None:
             self._start_horovod()
+        if self.horovod:
+            self.horovod.use(parameters.buffers)
 
     @property
     def uses_horovod(self) -> bool:

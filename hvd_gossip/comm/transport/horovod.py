@@ -41,8 +41,11 @@ CURE = (
 )
 
 _mixers = 0
-_open_mixers: set[str] = set()
-"""The names of those whose ranks have not shut down."""
+_open_mixers: dict[str, torch.device | None] = {}
+"""The GPU, if any, of each mixer whose ranks have not shut down."""
+_gpu: torch.device | None = None
+"""The GPU through which all means travel. A rank that has joined makes its zeros on a single device, and each rank
+chooses between NCCL and MPI by the device of its own tensor, so a mean on any other device would hang the job."""
 _join: threading.Thread | None = None
 """Waits in Horovod's join. It outlasts a `hvd.join()` that fails, because Horovod cannot withdraw from one."""
 _means = 0
@@ -92,8 +95,15 @@ class HorovodMean:
         # Horovod matches tensors by name; mixers are made in the same order on every rank.
         self._name = f"hvd_gossip.{_mixers}"
         _mixers += 1
-        _open_mixers.add(self._name)
-        world.register_cleanup(partial(_open_mixers.discard, self._name))
+        self.use([])
+        world.register_cleanup(partial(_open_mixers.pop, self._name, None))
+
+    def use(self, buffers: Sequence[Tensor]) -> None:
+        """Let the means travel through the GPU of these parameters, if they have one. All ranks call this together."""
+        global _gpu
+        gpus = [buffer.device for buffer in buffers if buffer.is_cuda and not self._gpu_problem]
+        _open_mixers[self._name] = gpus[0] if gpus else None
+        _gpu = next(filter(None, _open_mixers.values()), None)
 
     def mean_(self, buffer: Tensor, index: int) -> None:
         """Replace a buffer by its mean over all ranks; `index` tells the buffers of one mixer apart."""
@@ -119,7 +129,8 @@ class HorovodMean:
             raise RuntimeError("This rank's hvd.join() has failed. Call it again on all ranks before the next step.")
         values = as_real(buffer)
         # Sums of 16-bit floats are taken in float32 unless the user asks for compression.
-        sent = values.to(compression or (values.dtype if values.dtype in SUMMED_DTYPES else torch.float32))
+        dtype = compression or (values.dtype if values.dtype in SUMMED_DTYPES else torch.float32)
+        sent = values.to(device=_gpu, dtype=dtype)
         return Transfer(self._horovod, f"{self._name}.{name}", sent, values, factor)
 
     def discard_transfers(self, world: World, device: torch.device) -> None:
@@ -129,7 +140,7 @@ class HorovodMean:
         """
         own = {transfer.request for transfer in _transfers}
         for request in set().union(*world.allgather(own)) - own:
-            zeros = torch.zeros(request.length, dtype=request.dtype, device="cpu" if request.is_cpu else device)
+            zeros = torch.zeros(request.length, dtype=request.dtype, device=_gpu or device)
             Transfer(self._horovod, request.name, zeros, zeros, request.factor)
         discard_own_transfers()
 
@@ -140,7 +151,6 @@ class Request(NamedTuple):
     name: str
     length: int
     dtype: torch.dtype
-    is_cpu: bool
     factor: float
 
 
@@ -156,7 +166,7 @@ class Transfer:
         self._horovod = library
         self._handle = library.allreduce_async_(sent, op=library.Average, name=name, postscale_factor=factor)
         self._sent = sent
-        self.request = Request(name, sent.numel(), sent.dtype, sent.is_cpu, factor)
+        self.request = Request(name, sent.numel(), sent.dtype, factor)
         self.result = result
         self.is_discarded = False
         _transfers.add(self)
@@ -256,7 +266,7 @@ def _finish_and_join() -> None:
 
     # A backward pass without a step may have left buckets. Horovod would count this rank twice for them.
     discard_own_transfers()
-    horovod.join()
+    horovod.join(_gpu.index if _gpu else -1)
 
 
 def _wait_for_join() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -28,6 +29,9 @@ QUIET_PART = 0.25
 """For this part of that time after a transfer, nothing is checked or sent."""
 MAX_KEPT = 16
 """For so many sets of peers, the requests are kept for reuse."""
+SEND_SECONDS = 1.0
+"""How long a rank waits for its own notices once it has those of its peers. Open MPI completes some sends only when
+the receiver calls it again, and that rank may have launched the operation already, and be waiting for its GPU."""
 
 Wait = Callable[[], float]
 """Waits for the notices of an operation, and returns the seconds that it took."""
@@ -44,6 +48,10 @@ class Channel(NamedTuple):
             request.Free()
 
 
+_stranded: list[Channel] = []
+"""Channels whose sends were not complete in time, and whose memory MPI may still read."""
+
+
 class Notices:
     """Tells peers that this rank has started an operation, with one call however many they are."""
 
@@ -58,10 +66,23 @@ class Notices:
         channel.rows[0] = key
         MPI.Prequest.Startall(channel.requests)
         context = stall.current_context()
+        deadline = math.inf
+
+        def is_done() -> bool:
+            nonlocal deadline
+            if MPI.Request.Testall(channel.requests):
+                deadline = math.inf
+                return True
+            if deadline == math.inf and MPI.Request.Testall(channel.requests[: len(peers)]):
+                deadline = time.monotonic() + SEND_SECONDS
+            return time.monotonic() > deadline
 
         def wait() -> float:
-            seconds = context.wait(lambda: MPI.Request.Testall(channel.requests))
-            self._release(peers, channel)
+            seconds = context.wait(is_done)
+            if deadline == math.inf:
+                self._release(peers, channel)
+            else:
+                _stranded.append(channel)
             if channel.rows.tobytes() != channel.rows[0].tobytes() * len(channel.rows):
                 other = peers[(channel.rows[1:] != channel.rows[0]).any(1).argmax()]
                 raise RuntimeError(

@@ -371,7 +371,6 @@ class Nccl(StrictGroup):
 
     Attributes:
         held_back: the bytes of messages whose memory the caching allocator would not reuse until the GPU has caught up.
-        unaligned: the number of messages that do not begin at a multiple of 16 bytes.
     """
 
     def __init__(self, group, cuda, device):
@@ -379,7 +378,7 @@ class Nccl(StrictGroup):
         self._cuda = cuda
         self._device = device
         self.held_back = 0
-        self.unaligned = 0
+        self.is_nccl = True
         self.is_open = True
         cuda.groups.append(self)
         if cuda.keeps_order is None:
@@ -397,7 +396,6 @@ class Nccl(StrictGroup):
     def message(self, kind, tensors, peer, tag):
         # The allocator ignores storages that do not own their memory, and only those cannot be resized.
         self.held_back += tensors[0].nbytes * storage_of(tensors[0]).resizable()
-        self.unaligned += tensors[0].data_ptr() % 16 != 0
         self._works.append(super().message(kind, tensors, peer, tag))
 
     def _start_coalescing(self, device):

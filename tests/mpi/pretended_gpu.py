@@ -1,7 +1,7 @@
 """What stands in for a GPU: streams that work as late as they may, and Gloo held to the rules of NCCL."""
 
 import threading
-from collections import deque
+from collections import Counter, deque
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
@@ -164,6 +164,8 @@ class StrictGroup:
     Attributes:
         batches: the operations of each, as (kind, peer, bytes).
         peers: the ranks for which NCCL would keep buffers of their own, since they were sent to directly.
+        subgroups: the members of the further communicators that are open.
+        operations: how often each collective has run in each of them, by (members, name).
     """
 
     def __init__(self, group, streams=None):
@@ -171,10 +173,15 @@ class StrictGroup:
         self.stream = Stream(is_late=True)
         self.collectives = 0
         self.peers = set()
+        self.subgroups = []
+        self.operations = Counter()
+        self.is_nccl = streams is not None
 
     def check(self, tensor):
         assert self.open is None or self.opener is threading.current_thread(), "two threads at once"
         assert tensor.is_contiguous() and tensor.dtype not in (torch.int16, torch.uint16, torch.uint32), "such a tensor"
+        # NCCL takes any address, but then copies byte by byte.
+        assert not self.is_nccl or not tensor.numel() or tensor.data_ptr() % 16 == 0, "not aligned to 16 bytes"
 
     def message(self, kind, tensors, peer, tag):
         self.check(*tensors)
@@ -232,7 +239,7 @@ class StrictGroup:
         # These operators stand for NCCL's own, so they must not be counted.
         uncounted = nullcontext if self.streams else _disable_current_modes
         with uncounted():
-            rows = own.new_zeros(len(members), len(own))
+            rows = own.new_zeros(len(members), len(own) + -len(own) % 8)[:, : len(own)]
         work = self._through_ring(list(rows), list(slices), members)
 
         def wait():
@@ -291,9 +298,17 @@ def create_subgroup(subgroups, members, store, timeout):
     assert torch_group.has_launch_order(), "a second communicator, in an order that NCCL does not keep"
     store.set(str(members.index(subgroups.parent.rank())), str(subgroups.parent.rank()))
     assert tuple(int(store.get(str(place))) for place in range(len(members))) == members
+    parent = subgroups.parent
+    parent.subgroups.append(members)
+
+    def run(name, *arguments):
+        assert members in parent.subgroups, "a closed communicator"
+        parent.operations[members, name] += 1
+        return getattr(parent, name)(*arguments, members=members)
+
     names = ("alltoall", "allgather", "reduce_scatter", "_allgather_base", "_reduce_scatter_base")
-    methods = {name: partial(getattr(subgroups.parent, name), members=members) for name in names}
-    return SimpleNamespace(shutdown=lambda: None, **methods)
+    methods = {name: partial(run, name) for name in names}
+    return SimpleNamespace(shutdown=partial(parent.subgroups.remove, members), **methods)
 
 
 def check_batches(of_ranks):

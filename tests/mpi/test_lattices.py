@@ -147,7 +147,8 @@ def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeyp
 
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 def test_a_gpu_needs_less_than_two_models_one_kernel_for_each_piece_and_no_wait(here, monkeypatch, compression):
-    length = 4200
+    # Four pieces, whose slices are equal and aligned in blocks of two, three or four ranks.
+    length = 4224
     values = stacked(here.size, length, torch.float32)
     graph = ring(here.size)
     expected = simulated(graph, values, compression)[0][here.rank]

@@ -105,8 +105,6 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     with counted_costs(monkeypatch) as costs:
         plain = costs_of_a_step(costs, lambda optimizer: optimizer)
         ours = costs_of_a_step(costs, hvd.DistributedOptimizer)
-    [group] = cuda.groups
-    assert group.unaligned == 0
     if here.rank != COUNTING_RANK:
         return
     # DistributedDataParallel keeps one copy in its buckets.
@@ -200,7 +198,7 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
         assert costs.bytes.total() / PARAMETERS <= 20 + 9 / here.size
         assert costs.launches.total() + 2 * BUCKETS <= 7 * BUCKETS
         assert (costs.peak - before) / (4 * PARAMETERS) <= most_copies(here.size)
-    assert (group.unaligned, group.held_back) == (0, 0)
+    assert group.held_back == 0
     assert torch.equal(torch.stack(buffers).cpu(), expected[-1, :, 0])
 
 
@@ -236,9 +234,15 @@ def test_each_stage_takes_collectives_with_the_bits_of_batches(cuda, layout, opt
     monkeypatch.setattr(CliqueTransport, "_format_for", lambda self, *_: self._format)
     script = Script(device="cuda", **options)
     script.train(range(3))
+    start = BatchBackend.start
+
+    def start_in_node(backend, peers, *slices):
+        # Gossip's exact mean of a node is no stage.
+        assert options and {LAYOUTS[layout][rank] for rank in peers.sources} == {LAYOUTS[layout][hvd.rank()]}
+        return start(backend, peers, *slices)
+
     with monkeypatch.context() as patch:
-        # Gossip's exact mean of a pair is a plain exchange, which is no stage.
-        patch.setattr(BatchBackend, "start", None)
+        patch.setattr(BatchBackend, "start", start_in_node)
         result = script.train(range(3, 6))
     script.optimizer.gossip.cancel_pending()
     assert cuda.groups[0].collectives

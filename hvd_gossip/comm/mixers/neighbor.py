@@ -23,7 +23,7 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import connect_node, exchange_now, mean_by, mean_steps
+from hvd_gossip.comm.transport.batches import BatchBackend, connect_node, exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
@@ -157,6 +157,7 @@ class NeighborMixer(RankMixer):
         self._row: Row
         self._next_round: tuple[Graphs, int, int]
         self._is_sliced = False
+        self._has_blocks = False
         self._round = 0
         self._rounds_begun = 0
         self._waiting_for = world.stall_reporter.context(name, lambda: self._rounds_begun, self._describe_wait)
@@ -279,6 +280,14 @@ class NeighborMixer(RankMixer):
         self._vectors.prepare(topology, self._row, self._is_sliced)
         if self.bound is not None:
             self._parameters.prepare(topology, self._row, self._is_sliced)
+        if self._vectors.current.layout:
+            self._has_blocks = True
+
+    def _close_blocks(self) -> None:
+        """Close NCCL's communicators of the last lattice. That is collective, so it waits for a round that mixes."""
+        self._has_blocks = False
+        if self.choice.group:
+            BatchBackend(self.choice.group).use_blocks(b"", None)
 
     def _connect_ahead(self, buffers: Buffers) -> None:
         """After an average, build the next round's communicator while this rank computes."""
@@ -319,6 +328,8 @@ class NeighborMixer(RankMixer):
             if self._connecting:
                 self.wait_for_graph()
             with self._waiting_for:
+                if self._has_blocks and not transport.layout:
+                    self._close_blocks()
                 messages = transport.average(buffers, buffers)
             self.traffic.stop(start)
         self._count_average(buffers, messages)
@@ -408,6 +419,9 @@ class NeighborMixer(RankMixer):
     def _submit(self, work: BackgroundAverage) -> None:
         if group := self.choice.group:
             if work.transport:
+                if self._has_blocks and not work.transport.layout:
+                    with self._waiting_for:
+                        self._close_blocks()
                 steps = work.transport.steps(work.source, work.result)
             else:
                 steps = mean_steps(group, work.source, work.result)

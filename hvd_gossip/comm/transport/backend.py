@@ -141,6 +141,7 @@ class Backend(ABC):
         needs_staging: whether the vectors of a device must be copied to main memory.
         max_pieces: the most pieces of a vector, however large, or None if `piece_bytes` holds.
         starts_all: whether an enqueued average must start all of its messages in its first step.
+        unit: each message of floating-point numbers has to begin at a multiple of so many.
     """
 
     chunk_bytes: int
@@ -152,6 +153,7 @@ class Backend(ABC):
     needs_staging = False
     starts_all = False
     max_pieces: int | None = None
+    unit = 1
 
     @property
     @abstractmethod
@@ -164,6 +166,14 @@ class Backend(ABC):
 
     def connect(self, groups: Sequence[Group]) -> None:  # noqa: B027
         """Prepare for many averages in this rank's group of each stage. All ranks call this together."""
+
+    def use_blocks(self, layout: bytes, block: Group | None) -> None:  # noqa: B027
+        """Change to the blocks of a lattice, or to none with an empty layout. All ranks call this together.
+
+        Args:
+            layout: tells these blocks from others, alike on all ranks.
+            block: that of this rank, or None if it needs no communicator.
+        """
 
     def ring_of(self, group: Group) -> Ring | None:
         """Return the library's own collectives for the ranks of a node, if they should replace its messages."""

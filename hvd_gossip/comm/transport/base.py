@@ -86,9 +86,11 @@ class Transport(ABC):
     Attributes:
         has_connections: whether `connect` would have done something for the last average, so that the next graph is
             worth computing ahead.
+        layout: identifies the blocks into which the current graph is cut, if it is a dense lattice.
     """
 
     has_connections = False
+    layout = b""
     _published: Buffers = ()
 
     @property

@@ -38,6 +38,8 @@ CHUNK_BYTES = 32 << 20
 MAX_PIECES = 2
 """Of a group average by NCCL. A piece may cost the host one call for each member, during which the GPU may idle."""
 TRIAL_LENGTH = 1024
+ALIGNED_LENGTH = 8
+"""So many floats fill a multiple of 16 bytes. NCCL copies messages that begin elsewhere byte by byte."""
 COLLECTIVE_KEY = 2
 """Tells the notices of these collectives from those of other exchanges."""
 TCP_CHUNK_BYTES = 256 << 10
@@ -108,6 +110,7 @@ class BatchBackend(Backend):
         self.is_nccl = not group.blocks_host
         self.starts_all = group.blocks_host
         self.max_pieces = None if group.blocks_host else MAX_PIECES
+        self.unit = 1 if group.blocks_host else ALIGNED_LENGTH
 
     @property
     def waited(self) -> float:
@@ -126,11 +129,21 @@ class BatchBackend(Backend):
         if new:
             # NCCL allocates its buffers outside of PyTorch's cache, which may hold all of the GPU's memory.
             accelerator.empty_cache(self._group.device)
+        subgroups.users.update(group.ranks for group in groups)
         self._group.connect([group.ranks for group in groups])
         for group in new:
             if subgroups.get(group.ranks) is not None:
                 subgroups.used.add((group.ranks, group.is_node))
                 self._use_once(group)
+
+    def use_blocks(self, layout: bytes, block: Group | None) -> None:
+        subgroups = self._group.subgroups
+        if subgroups is None or layout == subgroups.layout:
+            return
+        has_ended = subgroups.end_layout()
+        is_new = subgroups.begin_layout(layout, block.ranks if block else ())
+        if has_ended or is_new:
+            self.connect([block] if block and is_new else [])
 
     def _use_once(self, group: Group) -> None:
         """Let NCCL connect the members now. It does so at first use, when activations would fill the memory."""
@@ -150,7 +163,8 @@ class BatchBackend(Backend):
 
     def start_in_group(self, peers: Neighbors, group: Group, exchange: Exchange) -> Callable[[], None]:
         subgroups = self._group.subgroups
-        if subgroups is None or subgroups.get(group.ranks) is None:
+        # The communicator of a `NodeRing` must not connect all of its pairs.
+        if subgroups is None or subgroups.get(group.ranks) is None or (group.ranks, True) in subgroups.used:
             return super().start_in_group(peers, group, exchange)
         assert isinstance(peers, Edges)
         self.messages += group.size - 1

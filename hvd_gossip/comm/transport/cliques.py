@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import chain, repeat
 from typing import NamedTuple
@@ -30,8 +30,6 @@ __all__ = ["CliqueTransport"]
 
 RING_PIECE_LENGTH = 3 << 26
 """Bounds the memory in which 16-bit values are added up."""
-RING_UNIT = 8
-"""Slices of this many values stay aligned."""
 
 
 class BlockEdges(Partition):
@@ -120,6 +118,15 @@ def ranks_at_same_place(replicas: np.ndarray, rank: int, others: np.ndarray) -> 
     return groups.order[groups.starts[others] + groups.places[rank]].tolist()
 
 
+def wants_communicator(block: Sequence[int], nodes: Sequence[int]) -> bool:
+    """Return whether the ranks of a block should use NCCL's collectives, whose calls do not grow with their number.
+
+    In a communicator within one node, NCCL gives each pair of GPUs up to 32 channels, which take gigabytes. Such a
+    block sends messages in the communicator of all ranks instead, where a pair has only as many as the network needs.
+    """
+    return len(block) == len(nodes) or len({nodes[rank] for rank in block}) > 1
+
+
 class CliqueTransport(BackendTransport):
     """Averages each clique or block by reduce-scatter and allgather; over MPI, these are neighborhood collectives.
 
@@ -136,12 +143,14 @@ class CliqueTransport(BackendTransport):
         super().__init__(graphs, backend)
         find = partial(find_membership, graphs, backend.is_mpi, compression)
         self._membership_in = lru_cache(maxsize=CACHED_GRAPHS)(find)
-        self._connected: set[bytes] = set()
         self.peers: list[int] = []
 
     def prepare(self, topology: Topology, row: Row) -> None:
         membership = self._membership_in(topology)
         self._edges, self._row, self._group, self._format, self._blocks, self._halo, self.peers = membership
+        if self._backend.is_nccl:
+            self.layout = self._blocks.starts.tobytes() if self._blocks else b""
+            self._block = self._group if wants_communicator(self._group.ranks, self._graphs.world.nodes()) else None
 
     def connect(self, topology: Topology) -> None:
         super().connect(self._membership_in(topology).edges)
@@ -154,10 +163,8 @@ class CliqueTransport(BackendTransport):
         return self._format
 
     def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
-        if self._blocks and (layout := self._blocks.starts.tobytes()) not in self._connected:
-            # With a communicator for each block, the calls that NCCL takes do not grow with its size.
-            self._backend.connect([self._group])
-            self._connected.add(layout)
+        if self.layout:
+            self._backend.use_blocks(self.layout, self._block)
         if not self._group.sources:
             assign(out, x)
             return enumerate(map(len, x))
@@ -167,7 +174,7 @@ class CliqueTransport(BackendTransport):
         vectors = []
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             lengths = self._piece_lengths(peers, as_real(buffer))
-            vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths))
+            vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths, self._backend.unit))
         runs: Iterable[Iterable[Piece]] = vectors if self._backend.is_mpi else [chain(*vectors)]
         if self._blocks and self._backend.is_nccl:
             # A GPU computes a piece much faster than it sends one, so a pipeline would only take memory.
@@ -195,7 +202,7 @@ class CliqueTransport(BackendTransport):
         group = self._group
         for index, buffer in enumerate(buffers):
             for values in as_real(buffer).split(RING_PIECE_LENGTH):
-                bounds = slice_bounds(len(values), RING_UNIT, group.size, group.size)
+                bounds = slice_bounds(len(values), self._backend.unit, group.size, group.size)
                 owned = slice(bounds[group.place], bounds[group.place + 1])
                 sums = values.to(accumulation_dtype(values.dtype))
                 ring.reduce_scatter(sums, bounds)

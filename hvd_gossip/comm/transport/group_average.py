@@ -44,6 +44,7 @@ class Piece:
         values: the real values of this rank.
         out: where their average is written; it may be `values`.
         end: the position up to which the result is ready after this piece.
+        unit: each slice begins at a multiple of so many encoded values.
         own: the encoded slice that this rank owns.
         received: where the current exchange arrives.
         phase: the exchange that is in progress, or None between two exchanges.
@@ -59,6 +60,7 @@ class Piece:
         self.values = values
         self.out = out
         self.end = end
+        self.unit = wire_format.unit
 
     def scatter(self, group: Group, margins: tuple[int, int]) -> Exchange:
         """Return what this rank sends to the owners, and where it receives its own slice of every member.
@@ -68,7 +70,7 @@ class Piece:
             margins: the number of rows that stay free above and below those of the members.
         """
         encoded = self.wire_format.encode(self.values)
-        unit = self.wire_format.unit
+        unit = self.unit
         self._bounds = slice_bounds(encoded.numel(), unit, group.owners, group.size)
         self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
         self._encoded = encoded
@@ -93,6 +95,10 @@ class Piece:
     def gather(self, group: Group) -> Exchange:
         """Return what this rank sends to the members, and where it receives the results of the other owners."""
         results = self._reduce()
+        length = self._owned.stop - self._owned.start
+        if length % self.unit and results.dim() > 1:
+            # Buffers of parameters have whole units, so this copy is rare.
+            results = results.new_empty(group.size, length + -length % self.unit)[:, :length].copy_(results)
         if self.wire_format.is_in_place:
             self.received = self._encoded
         else:
@@ -115,16 +121,21 @@ class Piece:
         return phase is Phase.GATHER
 
 
-def cut(wire_format: WireFormat, index: int, buffer: Tensor, out: Tensor, lengths: Iterator[int]) -> Iterator[Piece]:
-    """Yield the pieces of the buffer with this index; `lengths` count real numbers."""
+def cut(
+    wire_format: WireFormat, index: int, buffer: Tensor, out: Tensor, lengths: Iterator[int], unit: int
+) -> Iterator[Piece]:
+    """Yield the pieces of the buffer with this index. `lengths` count real numbers, and are rounded up to the unit."""
     values = as_real(buffer)
     length = values.numel()
     begin = 0
     while begin < length:
         end = begin + next(lengths)
-        piece = values if begin == 0 and end >= length else values[begin:end]
-        result = piece if out is buffer else as_real(out)[begin:end]
-        yield Piece(wire_format, piece, result, (index, end // 2 if buffer.dtype.is_complex else end))
+        end += -end % unit
+        part = values if begin == 0 and end >= length else values[begin:end]
+        result = part if out is buffer else as_real(out)[begin:end]
+        piece = Piece(wire_format, part, result, (index, end // 2 if buffer.dtype.is_complex else end))
+        piece.unit = unit
+        yield piece
         begin = end
 
 

@@ -109,12 +109,14 @@ class GroupTransport(BackendTransport):
             self._join(topology.groups)
         row = self._row_of(topology.owners)
         between = [*row.sources.tolist(), *row.destinations.tolist()]
+        self.layout = b""
         if topology.between.n == 1:
             self._format.gossip = keep_means
         elif is_sliced(topology.between, self._is_compressed):
             self._cliques.prepare(topology, row)
             self._format.gossip = self._cliques.average
             between = self._cliques.peers
+            self.layout = self._cliques.layout
         else:
             self._direct.prepare(topology.owners, row)
             self._format.gossip = self._direct.average
@@ -154,7 +156,7 @@ class GroupTransport(BackendTransport):
                 result.copy_(buffer)
             length = PIECE_BYTES // buffer.dtype.to_real().itemsize
             lengths = repeat(max(length, self._backend.min_piece_length(buffer)))
-            pieces += cut(self._format, index, result, result, lengths)
+            pieces += cut(self._format, index, result, result, lengths, self._backend.unit)
         if self._ring or self._group.size == 1:
             return self._steps_without_scatter(pieces)
         # The pieces are large, so each is a run of its own.

@@ -39,23 +39,23 @@ class Parcel(NamedTuple):
 
     Attributes:
         patches: in the order of the vector.
-        sizes: the number of values of each patch.
+        bounds: where each patch begins, followed by the length of the vector.
         ranks: the peer of each message.
         begins: where each message begins.
         lengths: the number of values of each message.
     """
 
     patches: list[Patch]
-    sizes: list[int]
+    bounds: list[int]
     ranks: list[int]
     begins: list[int]
     lengths: list[int]
 
     def views(self, matrix: Tensor, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
-        """Return each patch of the matrix, together with its place in the vector."""
+        """Return each patch of the matrix, together with its place in the vector, which must be a new tensor."""
         views = [matrix[patch.rows, patch.columns] for patch in self.patches]
-        parts = vector.split_with_sizes(self.sizes)
-        return [(view, part.view(view.shape)) for view, part in zip(views, parts, strict=True)]
+        places = zip(views, self.bounds, strict=False)
+        return [(view, vector.as_strided(view.shape, (view.shape[1], 1), begin)) for view, begin in places]
 
 
 class Halo:
@@ -85,9 +85,9 @@ class Halo:
         """Start the exchange for a piece of this length, and return a function that waits until the matrix is full."""
         # NCCL pays for each call, and gains nothing from short messages.
         max_length = length * sum(self.margins) if backend.is_nccl else backend.chunk_bytes // matrix.itemsize
-        outgoing, incoming = self._parcels_of(length, max_length)
-        sent = matrix.new_empty(sum(outgoing.sizes))
-        received = matrix.new_empty(sum(incoming.sizes))
+        outgoing, incoming = self._parcels_of(length, max_length, backend.unit)
+        sent = matrix.new_empty(outgoing.bounds[-1])
+        received = matrix.new_empty(incoming.bounds[-1])
         for patch, place in outgoing.views(matrix, sent):
             place.copy_(patch)
         peers = Edges(self._comm, incoming.ranks, outgoing.ranks, self._tag)
@@ -101,20 +101,20 @@ class Halo:
 
         return arrive
 
-    def _plan(self, length: int, max_length: int) -> tuple[Parcel, Parcel]:
+    def _plan(self, length: int, max_length: int, unit: int = 1) -> tuple[Parcel, Parcel]:
         before, after = self.margins
         end = before + self._size
         # Messages are matched by their order, and both adjacent blocks may be the same one.
-        outgoing = self._patches(self._previous, slice(before, before + after), length)
-        outgoing += self._patches(self._next, slice(end - before, end), length)
-        incoming = self._patches(self._next, slice(end, end + after), length)
-        incoming += self._patches(self._previous, slice(0, before), length)
-        return parcel_of(outgoing, max_length), parcel_of(incoming, max_length)
+        outgoing = self._patches(self._previous, slice(before, before + after), length, unit)
+        outgoing += self._patches(self._next, slice(end - before, end), length, unit)
+        incoming = self._patches(self._next, slice(end, end + after), length, unit)
+        incoming += self._patches(self._previous, slice(0, before), length, unit)
+        return parcel_of(outgoing, max_length, unit), parcel_of(incoming, max_length, unit)
 
-    def _patches(self, ranks: Sequence[int], rows: slice, length: int) -> list[Patch]:
+    def _patches(self, ranks: Sequence[int], rows: slice, length: int, unit: int) -> list[Patch]:
         """Return a patch for each of another block's ranks whose slice overlaps that of this rank."""
-        begin, end = slice_bounds(length, 1, self._size, self._size)[self._place : self._place + 2]
-        bounds = slice_bounds(length, 1, len(ranks), len(ranks))
+        begin, end = slice_bounds(length, unit, self._size, self._size)[self._place : self._place + 2]
+        bounds = slice_bounds(length, unit, len(ranks), len(ranks))
         patches = []
         for place in range(bisect_right(bounds, begin) - 1, len(ranks)):
             first = max(begin, bounds[place])
@@ -126,13 +126,13 @@ class Halo:
         return patches
 
 
-def parcel_of(patches: list[Patch], max_length: int) -> Parcel:
-    """Return the parcel of some patches, whose messages have at most this many values."""
-    parcel = Parcel(patches, [], [], [], [])
+def parcel_of(patches: list[Patch], max_length: int, unit: int) -> Parcel:
+    """Return the parcel of some patches, which begin at multiples of the unit, in messages of at most this length."""
+    parcel = Parcel(patches, [0], [], [], [])
     for rank, rows, columns in patches:
-        begin = sum(parcel.sizes)
+        begin = parcel.bounds[-1]
         size = (rows.stop - rows.start) * (columns.stop - columns.start)
-        parcel.sizes.append(size)
+        parcel.bounds.append(begin + size + -size % unit)
         for offset in range(0, size, max_length):
             parcel.ranks.append(rank)
             parcel.begins.append(begin + offset)

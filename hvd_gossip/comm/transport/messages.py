@@ -83,7 +83,8 @@ class MessageTransport(BackendTransport):
         received_bytes = min(vector.numel() * dtype.itemsize // RECEIVED_PARTS, MAX_RECEIVED_BYTES)
         if self._backend.is_nccl and received_bytes > chunk_bytes:
             chunk_bytes = max(chunk_bytes, power_of_two(received_bytes // max(1, self._edges.degree)))
-        return chunk_bytes // dtype.itemsize
+        length = chunk_bytes // dtype.itemsize
+        return length + -length % self._backend.unit
 
     def keeps_cliques(self, topology: Topology) -> bool:
         cliques = topology.cliques

@@ -31,8 +31,8 @@ SLICE_BLOCK_BYTES = 34
 """Slices have as many blocks as fit their size with about 4 bits. Their leftovers then fit any number of bits."""
 LONG_SLICE_BYTES = 900_000
 """Over TCP, where MPI sends short chunks. Python's time per piece then hardly counts."""
-ALIGNED_BLOCKS = 8
-"""So many blocks fill a multiple of 16 bytes, without which NCCL copies more slowly."""
+ALIGNED_BLOCKS = 16
+"""A block has an odd number of bytes, and NCCL copies byte by byte unless a slice begins at a multiple of 16."""
 
 
 class Team(NamedTuple):

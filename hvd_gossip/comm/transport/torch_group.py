@@ -376,9 +376,10 @@ class TorchGroup:
         """
         if self.subgroups is None:
             return
-        reports = self._world.allgather((bool(self.subgroups.missing(stages)), has_launch_order()))
-        are_missing, keep_order = zip(*reports, strict=True)
-        if any(are_missing) and all(keep_order):
+        # Closing waits for the other members too. After this gather, all have launched what is left to complete.
+        has_work = bool(self.subgroups.missing(stages) or self.subgroups.unused())
+        have_work, keep_order = zip(*self._world.allgather((has_work, has_launch_order())), strict=True)
+        if any(have_work) and all(keep_order):
             connect = partial(self.subgroups.connect, stages, timeout=watchdog_timeout())
             rendezvous(self._world, accelerator.handed_over(connect, [self._like]))
 

@@ -58,14 +58,7 @@ def ada_graph(config: TrainConfig, n: int, rule: adaptive_graph.AdaRule) -> str:
 
 
 def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, reference_n: int) -> int:
-    """Return the number of whole epochs whose steps come closest to those of the reference, at least 1.
-
-    Args:
-        config: the options of the run.
-        n: number of its replicas.
-        reference: the options of the reference, with its number of epochs.
-        reference_n: number of replicas of the reference.
-    """
+    """Return the number of whole epochs whose steps come closest to those of the reference, at least 1."""
     assert reference.epochs is not None
     steps = reference.epochs * max(shard_lengths(reference, reference_n))
     return max(1, round(steps / max(shard_lengths(config, n))))
@@ -125,9 +118,10 @@ class Spending:
         config = dataclasses.replace(self._config, epochs=epochs)
         config.graph = adaptive_graph.fit_to_length(config, self._method, epochs * self._steps, self._ada_rule)
         costs = step_costs(config, self._parameters, self._steps)
+        steps = self._steps * epochs / len(costs)
         if self._quantity == "bytes":
-            return self._parameters * self._steps * sum(cost.bytes for cost in costs)
-        return self._steps * sum(cost.seconds for cost in costs)
+            return self._parameters * steps * sum(cost.bytes for cost in costs)
+        return steps * sum(cost.seconds for cost in costs)
 
     def most_epochs(self, reference: Spending) -> int:
         """Return the largest number of epochs that cost no more than those of the reference."""

@@ -194,8 +194,7 @@ def timed_options(run: Run) -> TrainConfig:
     Raises:
         ValueError: its algorithm is not registered.
     """
-    options = {name: run.config[name] for name in TRAFFIC_OPTIONS}
-    options["epochs"] = len(run.records)
+    options = {name: run.config[name] for name in (*TRAFFIC_OPTIONS, "epochs")}
     options["optimizer"] = OptimizerConfig(**known_options(OptimizerConfig, run.config["optimizer"]))
     if options["optimizer"].name == OWN:
         options["optimizer"].name = run.info.get("closest_optimizer")

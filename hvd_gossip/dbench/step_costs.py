@@ -40,6 +40,7 @@ __all__ = ["ADAPTIVE_TRAFFIC", "TRAFFIC_OPTIONS", "StepCost", "step_costs"]
 
 WIDTH = 512
 """The parameters of the tiny model."""
+SAMPLED_EPOCHS = 1000
 MIN_STEPS = 32
 STEADY_STEPS = 2
 """The steps that are measured if neither the graph nor the compute times change from step to step."""
@@ -71,7 +72,7 @@ _measured: dict[tuple[str, int], StepCost] = {}
 def step_costs(
     config: TrainConfig, parameters: float, steps_per_epoch: int, records: Sequence[Mapping[str, Any]] = ()
 ) -> list[StepCost]:
-    """Return the cost of a step in each epoch.
+    """Return the cost of a step in each epoch; without records, in at most `SAMPLED_EPOCHS` evenly spaced ones.
 
     Args:
         config: of the run, with its replicas and epochs.
@@ -84,7 +85,7 @@ def step_costs(
         ValueError: the traffic is known only after training, or the graph cannot be built.
     """
     assert config.n and config.epochs
-    epochs = config.epochs
+    epochs = range(len(records)) or range(0, config.epochs, math.ceil(config.epochs / SAMPLED_EPOCHS))
     config = TrainConfig(**{name: getattr(config, name) for name in TRAFFIC_OPTIONS})
     config.clock = dataclasses.replace(config.clock, parameters=config.clock.parameters or parameters)
     config.algorithm = without_correction(config.algorithm)
@@ -98,7 +99,7 @@ def step_costs(
             # Only the graph can depend on the seed then, so runs with equal graphs share their measurements.
             config.seed = 0
         if isinstance(graph, GroupCycle):
-            numbered = enumerate(records or [{}] * epochs)
+            numbered = enumerate(records) if records else ((epoch, {}) for epoch in epochs)
             return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in numbered]
         thins_out = ADA in config.graph and not method.centralized
         is_static = thins_out or graph.period == 1 or not uses_graph(method)
@@ -111,9 +112,9 @@ def step_costs(
             return _measured[key]
 
         if not thins_out:
-            return [cost(0, 0)] * epochs
+            return [cost(0, 0)] * len(epochs)
         # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
-        return [cost(epoch, epoch * steps_per_epoch + steps_per_epoch // 2) for epoch in range(epochs)]
+        return [cost(epoch, epoch * steps_per_epoch + steps_per_epoch // 2) for epoch in epochs]
 
 
 def without_correction(spec: str) -> str:

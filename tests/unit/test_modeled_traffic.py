@@ -87,6 +87,11 @@ def test_a_budget_of_bytes_counts_the_momentum(momentum: float, epochs: int) -> 
     assert epochs_of_equal_bytes(config, 8, reference) == epochs
 
 
+def test_a_budget_of_very_many_epochs_is_estimated_from_a_sample() -> None:
+    reference = TrainConfig(model="mlp", graph="one_peer_exponential", algorithm="dpsgd", epochs=10**6)
+    assert epochs_of_equal_bytes(dataclasses.replace(reference, graph="ring"), 8, reference) == 500_000
+
+
 OWN_METHODS = [{"algorithm": "mine"}, {"algorithm": "periodic_gossip:period=2,base=mine"}, {"graph": "mine:chord=2"}]
 
 

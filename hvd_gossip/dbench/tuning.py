@@ -16,7 +16,7 @@ __all__ = [
     "best_rate",
     "current_specs",
     "describe",
-    "edge_note",
+    "edge_notes",
     "local_search",
     "searches",
 ]
@@ -137,15 +137,19 @@ def describe(name: str, n: int, found: Search) -> str:
     return f"{name} at n = {n}: learning rate {best_rate(found.scores):g} (validation loss {listed})"
 
 
-def edge_note(name: str, n: int, scores: Mapping[float, float]) -> str | None:
-    """Return a sentence if the best of several rates is the highest or the lowest."""
-    if (further := rate_beyond(scores)) is None:
-        return None
-    best = best_rate(scores)
-    return (
-        f"{name} at n = {n}: the best learning rate, {best:g}, is the {'highest' if best == max(scores) else 'lowest'} "
-        f"that was tried. Add {further:g} to learning_rates or increase extend_rates."
-    )
+def edge_notes(scores: Mapping[tuple[str, int], Mapping[float, float]]) -> list[str]:
+    """Return a warning for each implementation whose best rate is on the boundary of its grid, given its scores."""
+    scales: dict[tuple[str, str], list[int]] = {}
+    for (name, n), of_rates in sorted(scores.items()):
+        if further := rate_beyond(of_rates):
+            best = best_rate(of_rates)
+            text = f"{best:g}, is the {'highest' if further > best else 'lowest'} that was tried. Add {further:g}"
+            scales.setdefault((name, text), []).append(n)
+    return [
+        f"{name} at n = {', '.join(map(str, ns))}: the best learning rate, {text} to learning_rates or increase "
+        "extend_rates."
+        for (name, text), ns in scales.items()
+    ]
 
 
 def best_learning_rates(experiment: Experiment) -> dict[tuple[str, int], float]:
@@ -157,3 +161,8 @@ def current_specs(experiment: Experiment) -> list[RunSpec]:
     """Return the runs that are known by now: those that try rates, and then those with the best ones."""
     tuning = [spec for found in searches(experiment).values() for spec in found.specs]
     return tuning + [spec for spec in run_specs(experiment, best_learning_rates(experiment)) if not spec.is_tuning]
+
+
+def edge_note(name: str, n: int, scores: Mapping[float, float]) -> str | None:
+    """Return `edge_notes` for one scale."""
+    return next(iter(edge_notes({(name, n): scores})), None)

@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console
 from run_folders import change_records, write_experiment, write_run
 
-from hvd_gossip.dbench import compare
+from hvd_gossip.dbench import compare, tuning
 from hvd_gossip.dbench.report import connections, curves, final_scores, groups, summary, time_to_target
 from hvd_gossip.dbench.runs import read
 from hvd_gossip.graphs import complete, ring_lattice, spectral_gap
@@ -107,6 +107,12 @@ def test_runs_of_an_experiment_have_its_names_and_those_on_validation_samples_ar
     assert sorted(run.folder for run in data.untuned) == sorted(tried)
     with pytest.raises(ValueError, match="Found 6 runs that tune the learning rate, but no final runs"):
         groups.load(tried)
+
+
+def test_scales_share_the_warning_about_the_boundary_of_a_grid() -> None:
+    rising = {0.1: 1.0, 0.2: 2.0}
+    (note,) = tuning.edge_notes({("ring", 8): rising, ("ring", 16): rising, ("torus", 8): rising | {0.4: 1.0}})
+    assert note.startswith("ring at n = 8, 16: the best learning rate, 0.2, is the highest that was tried. Add 0.4 ")
 
 
 def test_other_implementations_are_named_by_the_options_that_differ(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from hvd_gossip.dbench.runs import (
     version_labels,
 )
 from hvd_gossip.dbench.seed_noise import SeedNoise
-from hvd_gossip.dbench.tuning import best_rate, edge_note
+from hvd_gossip.dbench.tuning import best_rate, edge_notes
 from hvd_gossip.graphs import GRAPHS
 from hvd_gossip.graphs.fitted_ada import dense_start
 from hvd_gossip.migrations.runs import counts_whole_models
@@ -127,11 +127,7 @@ class Group:
         return float(np.mean([value(run) for run in self.runs]))
 
     def curves(self, value: Callable[[Run], np.ndarray]) -> np.ndarray:
-        """Return a value of each run and epoch, of shape [seeds, epochs]; NaN where a run has not come so far.
-
-        Args:
-            value: function of a run that returns an array of shape [epochs].
-        """
+        """Return a value of each run and epoch, of shape [seeds, epochs]; NaN where a run has not come so far."""
         values = [value(run).astype(float) for run in self.runs]
         length = max(map(len, values))
         return np.stack([np.pad(v, (0, length - len(v)), constant_values=math.nan) for v in values])
@@ -256,8 +252,8 @@ def gather(
     names = list(dict.fromkeys(group.implementation for group in groups))
     if baseline not in (None, *names):
         raise ValueError(f"--baseline must be one of {', '.join(map(repr, names))}, but got {baseline!r}")
-    edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
-    notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *filter(None, edges)]
+    edges = edge_notes({(name, n): scores for (_, name, n), scores in tuning_scores(runs).items()})
+    notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *edges]
     notes += describe_samples(results) + describe_graphs(groups)
     return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin, baseline)
 
@@ -416,12 +412,12 @@ def chosen_rate(runs: list[Run]) -> Any:
 
 def learning_rate(run: Run) -> Any:
     """Return the learning rate of one replica."""
-    return configuration.flat(run.config).get("lr.base")
+    return run.config.get("lr", {}).get("base")
 
 
 def peak_learning_rate(run: Run) -> float | None:
     """Return the learning rate after scaling and warmup, or None if it is not recorded."""
-    scaling = configuration.flat(run.config).get("lr.scaling", "linear")
+    scaling = run.config.get("lr", {}).get("scaling", "linear")
     if scaling == "effective":
         recorded = run.info.get("peak_lr")
         return recorded if isinstance(recorded, float) else None

@@ -87,7 +87,7 @@ class Run:
             return f"{name} ({'simulated' if is_simulated else backend})"
         return f"{name}, {self.config['graph']}" if self.has_graph else shown_name(name)
 
-    @property
+    @cached_property
     def experiment(self) -> experiment_file.Outline:
         """The experiment in whose folder the run lies; an empty one where there is none."""
         return experiment_file.outline(self.folder.parent)

@@ -35,7 +35,6 @@ __all__ = [
     "labeled",
     "legend",
     "new_figure",
-    "plain_log_ticks",
     "save",
     "style",
     "to_image",
@@ -50,9 +49,10 @@ COLORS = (
 FORMATS = ("png", "svg", "pdf")
 MARKERS = "osD^vPX"
 LINES = ("-", "--", ":", "-.")
-PANEL_WIDTH = 4.3
-PANEL_HEIGHT = 3.1
-"""The size of one plot of a grid in inches."""
+AXES_WIDTH = 3.8
+AXES_HEIGHT = 2.5
+BELOW = 0.5
+"""Inches: the size of one plot of a grid, and the space for its horizontal labels."""
 UNLABELED = re.compile(r"_child\d+|_nolegend_|")
 """What matplotlib calls the curves that were given no label."""
 
@@ -110,10 +110,21 @@ def blank_figure(width: float, height: float) -> Figure:
     return Figure(figsize=(width, height), layout="constrained")
 
 
-def grid(rows: int, columns: int, shared: bool = True) -> tuple[Figure, Any]:
+def grid(rows: int, columns: int, shared: bool = True, title_lines: int = 1) -> tuple[Figure, Any]:
     """Return a figure and its axes of shape [rows, columns]. With `shared`, each row has one vertical scale."""
-    figure = blank_figure(PANEL_WIDTH * columns + 0.6, PANEL_HEIGHT * rows + 0.5)
-    return figure, figure.subplots(rows, columns, squeeze=False, sharey="row" if shared else False)
+    # Fixed margins hold any number. Fitting them to the labels would take longer than drawing the plots.
+    left = 0.3 if shared else 1.0
+    above = 0.15 + 0.2 * title_lines
+    width = (AXES_WIDTH + left) * columns
+    height = (AXES_HEIGHT + above + BELOW) * rows
+    figure = blank_figure(width, height)
+    figure.set_layout_engine("none")
+    margins = {"left": left / width, "right": 1, "bottom": BELOW / height, "top": 1 - above / height}
+    margins |= {"wspace": left / AXES_WIDTH, "hspace": (above + BELOW) / AXES_HEIGHT}
+    axes = figure.subplots(rows, columns, squeeze=False, sharey="row" if shared else False, gridspec_kw=margins)
+    for axis in axes.flat:
+        axis.locator_params(nbins=5)
+    return figure, axes
 
 
 def draw_curve(axis: Any, index: int, label: str, x: Any, y: Any, band: Any = None, **look: Any) -> None:
@@ -181,7 +192,7 @@ def legend(figure: Figure, columns: int | None = None) -> None:
     if not handles:
         return
     fitting = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
-    add_legend(figure, handles, loc="outside lower center", ncols=columns or fitting, frameon=False)
+    add_legend(figure, handles, loc="upper center", bbox_to_anchor=(0.5, 0), ncols=columns or fitting, frameon=False)
 
 
 def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float = 0.15) -> bytes:

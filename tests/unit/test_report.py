@@ -16,7 +16,8 @@ from run_folders import NAMES, change_records, write_experiment, write_run
 from hvd_gossip import graphs
 from hvd_gossip.cli import main as cli
 from hvd_gossip.dbench import compare
-from hvd_gossip.dbench.report import connections, groups, page, summary
+from hvd_gossip.dbench.report import connections, curves, groups, page, summary
+from hvd_gossip.utils.plotting import to_image
 
 pytestmark = pytest.mark.slow
 
@@ -175,6 +176,12 @@ def test_missing_parts_are_listed(tmp_path: Path) -> None:
     for part in ("2 of 9 epochs are done", "no norms were recorded", "no epoch has finished yet", "there is no folder",
                  "only one seed", "is damaged"):  # fmt: skip
         assert part in text, part
+
+
+@pytest.mark.filterwarnings("error:Data has no positive values")
+def test_a_single_replica_that_sends_nothing_is_plotted(tmp_path: Path) -> None:
+    run = change_records(write_run(tmp_path / "run", replicas=None, n=1), bytes_per_step=(0, 0))
+    assert to_image(curves.plot_costs(groups.load([run])).figure)
 
 
 def test_runs_without_norms_share_one_warning(tmp_path: Path) -> None:

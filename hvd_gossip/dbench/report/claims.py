@@ -14,17 +14,15 @@ from functools import partial
 from itertools import combinations
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step
 from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
 from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise, method_of
-from hvd_gossip.dbench.report.panel import Panel, draw_band
+from hvd_gossip.dbench.report.panel import Panel, draw_band, side_by_side
 from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, quoted
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.seed_noise import Estimate, slope_weights
 from hvd_gossip.train.adaptive_graph import ADA
-from hvd_gossip.utils.plotting import counted, grid, label_axis, legend, whole_ticks
+from hvd_gossip.utils.plotting import counted, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["Claim", "answers", "plot", "with_shared_conditions"]
@@ -37,6 +35,7 @@ NOT_REPRODUCED = "not reproduced"
 INCONCLUSIVE = "inconclusive"
 MIN_POINTS = 3
 """The number of implementations that a trend needs."""
+TITLE_WIDTH = 48
 FEWER_STEPS = 0.9
 """Below this ratio, the steps of two scales differ by more than the rounding to whole epochs."""
 
@@ -365,15 +364,15 @@ def plot(data: ReportData) -> Panel:
     claims = answers(data)
     if not claims:
         return Panel.empty("claims")
-    columns = 2 if len(claims) == 4 else min(3, len(claims))
-    figure, axes = grid(-(-len(claims) // columns), columns, shared=False)
-    for spare in axes.flat[len(claims) :]:
-        spare.set_visible(False)
-    rows: Rows = []
-    for axis, claim in zip(axes.flat, claims, strict=False):
-        claim.draw(axis)
+    titles = []
+    for claim in claims:
         subject = f"{claim.subject}: " if claim.subject else ""
-        axis.set_title(f"{claim.statement}\n{textwrap.fill(subject + claim.outcome, 44)}", fontsize=11)
+        titles.append(textwrap.wrap(claim.statement, TITLE_WIDTH) + textwrap.wrap(subject + claim.outcome, TITLE_WIDTH))
+    figure, axes = side_by_side(len(claims), title_lines=max(map(len, titles)))
+    rows: Rows = []
+    for axis, claim, title in zip(axes, claims, titles, strict=True):
+        claim.draw(axis)
+        axis.set_title("\n".join(title), fontsize=11)
         numbers = claim.effect.interval._asdict()
         row = {"claim": claim.statement, "verdict": claim.verdict, **numbers}
         rows.append(row | {"subject": claim.subject, "caveat": claim.caveat})
@@ -396,7 +395,6 @@ def draw_trend(axis: Any, groups: list[Group], quantity: str) -> None:
 
 def draw_curves(axis: Any, groups: list[Group]) -> None:
     for group in groups:
-        values = group.curves(Run.metric_values)
-        draw_band(axis, group, np.arange(1, values.shape[1] + 1), values)
+        draw_band(axis, group, group.curves(Run.metric_values))
     label_axis(axis, f"{groups[0].runs[0].metric_title}, n = {groups[0].n:,}", "epoch")
     whole_ticks(axis)

@@ -94,10 +94,8 @@ def describe_tuning(data: ReportData, groups: Sequence[Group]) -> str:
 
 def searched_runs(data: ReportData, group: Group) -> list[Run]:
     """Return the runs that have tried other learning rates for a group."""
-
-    def identity(run: Run) -> tuple[object, ...]:
-        return run.folder.parent, experiment_name(run), run.config["n"]
-
     first = group.runs[0]
-    others = (run for run in data.untuned if identity(run) == identity(first))
-    return [run for run in others if learning_rate(run) != learning_rate(first)]
+    place = first.folder.parent, first.config["n"]
+    same = (run for run in data.untuned if (run.folder.parent, run.config["n"]) == place)
+    name = experiment_name(first)
+    return [run for run in same if experiment_name(run) == name and learning_rate(run) != learning_rate(first)]

@@ -21,20 +21,7 @@ from hvd_gossip.graphs.analysis.consensus import consensus_rate
 from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
-__all__ = [
-    "GAP",
-    "GINI",
-    "NEIGHBORS",
-    "QUANTITIES",
-    "correlations",
-    "distinct",
-    "draw_points",
-    "gini",
-    "neighbors",
-    "plot",
-    "plot_epochs",
-    "spectral_gap",
-]
+__all__ = ["GAP", "GINI", "NEIGHBORS", "QUANTITIES", "distinct", "draw_points", "gini", "plot", "plot_epochs"]
 
 MAX_GAP_REPLICAS = 2048
 """The spectral gap of larger graphs takes too long and is left out."""
@@ -175,12 +162,7 @@ def rank_correlation(x: np.ndarray, y: np.ndarray) -> float:
 
 
 def correlations(groups: list[Group], is_averaged: bool) -> list[float]:
-    """Return Kendall's tau of the runs' Gini coefficient and metric at the end of each epoch.
-
-    Args:
-        groups: with the same number of replicas.
-        is_averaged: whether the dispersion is that after the last average of the epoch rather than before it.
-    """
+    """Return Kendall's tau of the Gini coefficient, before or after averaging, and the metric in each epoch."""
     runs = [run for group in distinct(groups) for run in group.runs]
     length = min(len(run.records) for run in runs)
     dispersion = np.stack([mean_dispersion(run, "gini", is_averaged)[:length] for run in runs])

@@ -19,7 +19,6 @@ __all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs"
 BAND = "Lines show the mean over seeds, and bands show the minimum and maximum."
 MEGABYTES = "MB sent per replica"
 MODELLED_TIME = "modelled time (s)"
-ADAPTIVE_TITLE = "Adaptive graphs"
 
 
 def plot_epochs(data: ReportData) -> Panel:
@@ -59,16 +58,16 @@ def plot_costs(data: ReportData) -> Panel:
     lines = [(n, title, value) for n in data.scales for title, value in quantities.items()]
     figure, axes = grid(len(lines), len(names))
     rows: Rows = []
-    for line, (n, title, value) in zip(axes, lines, strict=True):
-        for axis, name in zip(line, names, strict=True):
+    for plots, (n, title, value) in zip(axes, lines, strict=True):
+        for axis, name in zip(plots, names, strict=True):
             for group in data.groups_at(n):
                 rows += draw_costs(axis, group, name, title, value)
-            if name == MEGABYTES and axis.lines:
+            if name == MEGABYTES and any((line.get_xdata() > 0).any() for line in axis.lines):
                 axis.set_xscale("log")
             else:
                 # Six digits would run into the next label.
                 axis.ticklabel_format(axis="x", scilimits=(-3, 4))
-            label_axis(axis, f"{title}, n = {n:,}" if axis is line[0] else "", name)
+            label_axis(axis, f"{title}, n = {n:,}" if axis is plots[0] else "", name)
     legend(figure)
     caption = (
         f"Test {data.first_run.metric} of the averaged model against the samples of all replicas, the megabytes that "
@@ -81,45 +80,27 @@ def plot_costs(data: ReportData) -> Panel:
 
 
 def draw_costs(axis: Any, group: Group, name: str, title: str, value: Callable[[Run], np.ndarray]) -> Rows:
-    """Draw a quantity of a group against one of its costs, and return the numbers; nothing where a run lacks the cost.
-
-    Args:
-        axis: the axes of matplotlib to draw on.
-        group: the group.
-        name: the cost, as in `costs_so_far`.
-        title: the name of the quantity.
-        value: return the quantity of a run after each epoch.
-    """
+    """Draw a quantity of a group against one of `costs_so_far`, if all runs have it, and return the numbers."""
     if not all(name in costs_so_far(run) for run in group.runs):
         return []
     values, costs = group.curves(value), group.curves(lambda run: costs_so_far(run)[name])
-    draw_band(axis, group, np.ma.masked_invalid(costs).mean(axis=0).filled(np.nan), values)
+    draw_band(axis, group, values, np.ma.masked_invalid(costs).mean(axis=0).filled(np.nan))
     seeds = [run.config["seed"] for run in group.runs]
     return [
         {**row, "axis": name, "spent": float(costs[seeds.index(row["seed"]), row["epoch"] - 1])}
-        for row in curve_rows(group, title, np.arange(1, values.shape[1] + 1), values)
+        for row in curve_rows(group, title, values)
     ]
-
-
-def neighbors(run: Run) -> np.ndarray:
-    """Return the neighbors per step in each epoch, of shape [epochs]."""
-    return run.values("neighbors_per_step")
-
-
-def is_adaptive(group: Group) -> bool:
-    """Return whether the graph of a group changes its number of neighbors during training."""
-    return group.runs[0].has_graph and group.runs[0].config["graph"].startswith("ada")
 
 
 def plot_neighbors(data: ReportData) -> Panel:
     """Plot the number of neighbors of adaptive graphs against the epoch."""
-    adaptive = ReportData([group for group in data.groups if is_adaptive(group)])
+    adaptive = ReportData([group for group in data.groups if str(group.graph_name).startswith("ada")])
     if not adaptive.groups:
         return Panel.empty("adaptive_graphs")
-    lines = [("neighbors per step", neighbors, "linear")]
+    lines = [("neighbors per step", partial(Run.values, name="neighbors_per_step"), "linear")]
     figure, rows = plot_by_scale(adaptive, lines)
     caption = "Neighbors that each replica received from in a step of each epoch, as counted during training."
-    return Panel("adaptive_graphs", ADAPTIVE_TITLE, caption, figure, rows)
+    return Panel("adaptive_graphs", "Adaptive graphs", caption, figure, rows)
 
 
 def plot_feedback(data: ReportData) -> Panel:

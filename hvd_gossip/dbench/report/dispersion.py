@@ -7,7 +7,7 @@ the least dispersed is our reading.
 from __future__ import annotations
 
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -20,25 +20,12 @@ from hvd_gossip.metrics.layers import layer_tensors
 from hvd_gossip.utils.plotting import blank_figure, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-__all__ = [
-    "layer_dispersion",
-    "mean_dispersion",
-    "plot",
-    "plot_averaging",
-    "plot_depth",
-    "plot_ranks",
-    "recorded_epochs",
-    "tensor_dispersion",
-]
+__all__ = ["mean_dispersion", "plot", "plot_averaging", "plot_depth", "plot_ranks"]
 
 MAX_NAMED_LAYERS = 30
 """The largest number of layers that are named on the axis; others are numbered."""
 MAX_LABELS = 40
 """The largest number of tensors that are named on the axis."""
-RANKS_TITLE = "Ranks of implementations by dispersion"
 
 
 def recorded_epochs(run: Run) -> np.ndarray:
@@ -49,13 +36,9 @@ def recorded_epochs(run: Run) -> np.ndarray:
 def tensor_dispersion(run: Run, measure: str, is_averaged: bool = False) -> np.ndarray:
     """Return the dispersion of each tensor's norm at the end of each recorded epoch, of shape [epochs, tensors].
 
-    Args:
-        run: the run.
-        measure: a name of `hvd_gossip.metrics.dispersion.MEASURES`.
-        is_averaged: whether the norms are those after the last average rather than before it.
+    The norms are those before the last average of the epoch, or with `is_averaged` after it.
     """
-    if run.norms is None:
-        return np.empty((0, 0))
+    assert run.norms is not None
     ends = np.flatnonzero(np.diff(run.norms.epochs, append=-1))
     values = run.norms.averaged if is_averaged else run.norms.parameters
     return MEASURES[measure](values[ends], 1)
@@ -93,7 +76,9 @@ def plot_averaging(data: ReportData) -> Panel:
     ]
     figure, rows = plot_by_scale(data, lines)
     if figure:
-        share_heights(figure)
+        limits = np.array([axis.get_ylim() for axis in figure.axes])
+        for axis in figure.axes:
+            axis.set_ylim(limits.min(), limits.max())
     caption = (
         "Gini coefficients before and after the last average of each epoch. The remainder is the "
         "disagreement that the graph does not remove in one round. For algorithms that average before they update, and "
@@ -102,26 +87,12 @@ def plot_averaging(data: ReportData) -> Panel:
     return Panel("dispersion_after_averaging", "Dispersion before and after averaging", caption, figure, rows)
 
 
-def share_heights(figure: Figure) -> None:
-    """Give the logarithmic vertical axes of all plots with curves the same limits."""
-    axes = [axis for axis in figure.axes if axis.lines]
-    # A curve of zeros alone leaves its axis without a logarithmic scale.
-    limits = [(low, high) for low, high in (axis.get_ylim() for axis in axes) if low > 0]
-    for axis in axes if limits else []:
-        axis.set_ylim(min(low for low, _ in limits), max(high for _, high in limits))
-
-
-def layer_dispersion(run: Run, is_averaged: bool = False) -> np.ndarray:
-    """Return the Gini coefficient of each layer, the mean over its tensors and all epochs, of shape [layers].
-
-    Args:
-        run: the run; without norms, only its records tell the coefficients before averaging.
-        is_averaged: as in `tensor_dispersion`.
-    """
+def layer_dispersion(run: Run) -> np.ndarray:
+    """Return the Gini coefficient of each layer, the mean over its tensors and all epochs, of shape [layers]."""
     if run.norms is None:
         recorded = [record["gini_by_layer"] for record in run.records if record.get("gini_by_layer")]
-        return np.array(recorded, dtype=float).mean(axis=0) if recorded and not is_averaged else np.empty(0)
-    coefficients = tensor_dispersion(run, "gini", is_averaged)
+        return np.array(recorded, dtype=float).mean(axis=0) if recorded else np.empty(0)
+    coefficients = tensor_dispersion(run, "gini")
     return np.array([coefficients[:, tensors].mean() for tensors in layer_tensors(run.norms.names).values()])
 
 
@@ -132,6 +103,7 @@ def plot_depth(data: ReportData) -> Panel:
     norms = next((run.norms for run in data.runs if run.norms is not None), None)
     layers = list(layer_tensors(norms.names)) if norms else []
     if figure and 0 < len(layers) <= MAX_NAMED_LAYERS:
+        figure.set_layout_engine("constrained")
         for axis in figure.axes:
             axis.set_xticks(range(1, len(layers) + 1), layers, rotation=90, fontsize=8)
     caption = (
@@ -157,12 +129,8 @@ class TensorRanks(NamedTuple):
     ranks: np.ndarray
 
 
-def tensor_ranks(data: ReportData, n: int, measure: str = "gini") -> TensorRanks | None:
-    """Rank the implementations with n replicas by the mean dispersion over seeds.
-
-    Returns:
-        The ranks, or None where fewer than two implementations have norms of the same epochs.
-    """
+def tensor_ranks(data: ReportData, n: int) -> TensorRanks | None:
+    """Rank the implementations of a scale by their mean Gini coefficient, if several have norms of the same epochs."""
     groups = [group for group in data.groups_at(n) if all(run.norms is not None for run in group.runs)]
     if len(groups) < 2:
         return None
@@ -171,7 +139,7 @@ def tensor_ranks(data: ReportData, n: int, measure: str = "gini") -> TensorRanks
         return None
 
     def dispersion(run: Run) -> np.ndarray:
-        return tensor_dispersion(run, measure)[np.isin(recorded_epochs(run), epochs)]
+        return tensor_dispersion(run, "gini")[np.isin(recorded_epochs(run), epochs)]
 
     means = np.stack([np.mean([dispersion(run) for run in group.runs], axis=0) for group in groups])
     assert groups[0].runs[0].norms is not None
@@ -198,7 +166,8 @@ def plot_ranks(data: ReportData) -> Panel:
     )
     tensors = len(scales[-1].tensors)
     caption += "" if tensors <= MAX_LABELS else f" Only some of the {tensors} tensors are labeled."
-    return Panel("tensor_ranks", RANKS_TITLE, caption, figure, [row for scale in scales for row in rank_rows(scale)])
+    rows = [row for scale in scales for row in rank_rows(scale)]
+    return Panel("tensor_ranks", "Ranks of implementations by dispersion", caption, figure, rows)
 
 
 def rank_rows(scale: TensorRanks) -> Rows:
@@ -212,13 +181,7 @@ def rank_rows(scale: TensorRanks) -> Rows:
 
 
 def draw_heat_maps(axes: Any, scale: TensorRanks, tallest: int) -> Any:
-    """Draw the two heat maps of a scale, and return an image whose colors the color bar explains.
-
-    Args:
-        axes: the two axes.
-        scale: the ranks.
-        tallest: the largest number of implementations at any scale, the highest rank of the color bar.
-    """
+    """Draw the two heat maps of a scale with colors for the ranks up to `tallest`, and return one of the images."""
     by_tensor, by_epoch = scale.ranks.mean(axis=1), scale.ranks.mean(axis=2)
     first, last = scale.epochs[0], scale.epochs[-1]
     # Epochs without records are blank.

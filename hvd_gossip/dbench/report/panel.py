@@ -10,20 +10,13 @@ import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import (
-    draw_curve,
-    grid,
-    label_axis,
-    legend,
-    plain_log_ticks,
-    whole_ticks,
-)
+from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Panel", "curve_rows", "draw_band", "plot_by_scale"]
+__all__ = ["Panel", "curve_rows", "draw_band", "plot_by_scale", "side_by_side"]
 
 Line = tuple[str, Callable[[Run], np.ndarray], str]
 """A quantity with its name, a run's values of shape [epochs], and the scale of its axis, linear or log."""
@@ -53,24 +46,17 @@ class Panel:
         return cls(name, "", "", None, rows or [])
 
 
-def grid_by_scale(lines: int, scales: int) -> tuple[Figure, Any]:
-    """Return a figure and its axes of shape [lines, scales]; the plots of a single scale stand side by side."""
-    if scales > 1 or lines == 1:
-        return grid(lines, scales)
-    columns = 3 if lines % 3 == 0 else 2
-    figure, axes = grid(-(-lines // columns), columns, shared=False)
-    for spare in axes.ravel()[lines:]:
-        spare.set_visible(False)
-    return figure, axes.reshape(-1, 1)[:lines]
+def side_by_side(count: int, title_lines: int = 1) -> tuple[Figure, Any]:
+    """Return a figure with this many plots in rows of up to three, and their axes of shape [count]."""
+    columns = 2 if count == 4 else min(3, count)
+    figure, axes = grid(-(-count // columns), columns, shared=False, title_lines=title_lines)
+    for spare in axes.flat[count:]:
+        spare.remove()
+    return figure, axes.ravel()[:count]
 
 
 def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> tuple[Figure | None, Rows]:
-    """Plot quantities against the epoch or the layer, with a column for each scale and a row for each quantity.
-
-    Args:
-        data: the groups, one curve for each.
-        lines: the quantities.
-        x: what the second axis of the values counts, from 1: "epoch" or "layer".
+    """Plot quantities against the "epoch" or the "layer", with a column for each scale and a row for each quantity.
 
     Returns:
         The figure and its numbers. Quantities without anything to draw are left out, and without any, the figure.
@@ -80,45 +66,36 @@ def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> 
     for name, value, scale in lines:
         curves = [(group, group.curves(value)) for n in data.scales for group in data.groups_at(n)]
         for group, values in curves:
-            rows += curve_rows(group, name, np.arange(1, values.shape[1] + 1), values, x)
-        if any((values > 0 if scale == "log" else np.isfinite(values)).any() for _, values in curves):
-            drawn.append((name, value, scale))
-    return draw_by_scale(data, drawn, x) if drawn else None, rows
-
-
-def draw_by_scale(data: ReportData, lines: Sequence[Line], x: str) -> Figure:
-    figure, axes = grid_by_scale(len(lines), len(data.scales))
-    single = len(data.scales) == 1
-    for line, (name, value, scale) in enumerate(lines):
-        for column, n in enumerate(data.scales):
-            axis, longest = axes[line, column], 1
-            for group in data.groups_at(n):
-                values = group.curves(value)
-                longest = max(longest, values.shape[1])
-                epochs = np.arange(1, values.shape[1] + 1)
-                draw_band(axis, group, epochs, np.where(values > 0, values, np.nan) if scale == "log" else values)
-            label_axis(axis, name if column == 0 else "", x if single or line == len(lines) - 1 else "")
+            rows += curve_rows(group, name, values, x)
+        if scale == "log":
+            curves = [(group, np.where(values > 0, values, np.nan)) for group, values in curves]
+        if any(np.isfinite(values).any() for _, values in curves):
+            drawn.append((name, scale, curves))
+    if not drawn:
+        return None, rows
+    figure, axes = side_by_side(len(drawn)) if len(data.scales) == 1 else grid(len(drawn), len(data.scales))
+    for line, (name, scale, curves) in zip(axes.reshape(len(drawn), -1), drawn, strict=True):
+        for axis, n in zip(line, data.scales, strict=True):
+            own = [(group, values) for group, values in curves if group.n == n]
+            for group, values in own:
+                draw_band(axis, group, values)
             # All plots show the same epochs, also where the first or last ones have no value.
+            longest = max(1, *(values.shape[1] for _, values in own))
             axis.set_xlim(1 - 0.04 * longest, 1.04 * longest)
-            whole_ticks(axis)
+            axis.set_title(f"n = {n:,}", fontsize=11)
         # The plots of a row share their vertical axis, so setting it once is enough.
-        axes[line, 0].set_yscale(scale)
-        plain_log_ticks(axes[line, 0].yaxis)
-    for axis, n in zip(axes[0], data.scales, strict=True):
-        (figure.suptitle if single else axis.set_title)(f"n = {n:,}", fontsize=11)
+        if scale == "log":
+            line[0].set_yscale(scale)
+        for axis in line:
+            label_axis(axis, name if axis is line[0] else "", x)
+            whole_ticks(axis)
     legend(figure)
-    return figure
+    return figure, rows
 
 
-def draw_band(axis: Any, group: Group, x: np.ndarray, values: np.ndarray) -> None:
-    """Draw the mean over seeds as a line, and the range from minimum to maximum as a band.
-
-    Args:
-        axis: the axes of matplotlib to draw on.
-        group: the group, whose number selects color and marker.
-        x: of shape [epochs].
-        values: of shape [seeds, epochs]; epochs without any value are left out and leave no gap.
-    """
+def draw_band(axis: Any, group: Group, values: np.ndarray, x: np.ndarray | None = None) -> None:
+    """Draw the mean of values `[seeds, epochs]` as a line and their range as a band, by default against the epoch."""
+    x = np.arange(1, values.shape[1] + 1) if x is None else x
     present = np.isfinite(values).any(axis=0) & ~np.isinf(values).any(axis=0)
     x, values = x[present], values[:, present]
     middle, low, high = np.nanmean(values, axis=0), np.nanmin(values, axis=0), np.nanmax(values, axis=0)
@@ -126,12 +103,12 @@ def draw_band(axis: Any, group: Group, x: np.ndarray, values: np.ndarray) -> Non
     draw_curve(axis, group.number, group.implementation, x, middle, band, markevery=max(1, len(x) // 8))
 
 
-def curve_rows(group: Group, quantity: str, places: np.ndarray, values: np.ndarray, x: str = "epoch") -> Rows:
+def curve_rows(group: Group, quantity: str, values: np.ndarray, x: str = "epoch") -> Rows:
     """Return the numbers of a curve, one row for each seed and epoch, or layer, with a value."""
     return [
         {"implementation": group.implementation, "n": group.n, "seed": run.config["seed"], "quantity": quantity,
-         x: int(place), "value": float(value)}
+         x: place, "value": float(value)}
         for run, curve in zip(group.runs, values, strict=True)
-        for place, value in zip(places, curve, strict=True)
+        for place, value in enumerate(curve, start=1)
         if np.isfinite(value)
     ]  # fmt: skip

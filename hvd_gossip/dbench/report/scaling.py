@@ -14,10 +14,20 @@ from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.report.time_to_target import Arrival, arrivals, target_at
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.seed_noise import Estimate
-from hvd_gossip.utils.plotting import MARKERS, blank_figure, draw_curve, label_axis, legend, style
+from hvd_gossip.utils.plotting import blank_figure, draw_curve, label_axis, legend, style
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["draw_metric", "plot_differences", "plot_metric", "plot_time"]
+
+
+def stacked_lists(counts: list[int]) -> tuple[Any, Any]:
+    """Return a figure and its axes, one above the other, with room for this many lines each, the first at the top."""
+    heights = [count + 2 for count in counts]
+    figure = blank_figure(9.0, 0.28 * sum(heights) + 0.7)
+    axes = figure.subplots(len(counts), squeeze=False, height_ratios=heights)[:, 0]
+    for axis, count in zip(axes, counts, strict=True):
+        axis.set_ylim(count - 0.4, -0.6)
+    return figure, axes
 
 
 def plot_differences(data: ReportData) -> Panel:
@@ -25,9 +35,7 @@ def plot_differences(data: ReportData) -> Panel:
     scales = {n: found for n in data.scales if (found := final_scores.comparisons(data, n))}
     if not scales:
         return Panel.empty("differences")
-    heights = [len(found) + 2 for found in scales.values()]
-    figure = blank_figure(8.0, 0.28 * sum(heights) + 0.7)
-    axes = figure.subplots(len(scales), squeeze=False, height_ratios=heights)[:, 0]
+    figure, axes = stacked_lists([len(found) for found in scales.values()])
     rows: Rows = []
     for axis, (n, found) in zip(axes, scales.items(), strict=True):
         found.sort(key=lambda comparison: -comparison.gain.value)
@@ -40,7 +48,6 @@ def plot_differences(data: ReportData) -> Panel:
             rows.append({"implementation": group.implementation, "n": n, "difference": value, "low": low, "high": high})
         label_axis(axis, "", "")
         axis.set_yticks(range(len(found)), [comparison.group.implementation for comparison in found])
-        axis.set_ylim(len(found) - 0.4, -0.6)
         axis.set_title(f"n = {n:,}", fontsize=11)
     unit = " (points)" * data.first_run.in_percent
     axes[-1].set_xlabel(f"final {data.first_run.metric} minus that of {data.baseline}{unit}")
@@ -99,9 +106,7 @@ def draw_metric(axis: Any, groups: list[Group]) -> None:
 def plot_time(data: ReportData) -> Panel:
     """Plot the seconds to the target, with a plot for each scale."""
     ranked = {n: arrivals(data, n) for n in data.scales}
-    heights = [len(found) + 2 for found in ranked.values()]
-    figure = blank_figure(9.5, 0.28 * sum(heights) + 0.7)
-    axes = figure.subplots(len(ranked), squeeze=False, height_ratios=heights)[:, 0]
+    figure, axes = stacked_lists([len(found) for found in ranked.values()])
     rows: Rows = []
     for axis, (n, found) in zip(axes, ranked.items(), strict=True):
         target = target_at(data, n)
@@ -130,12 +135,10 @@ def draw_arrivals(axis: Any, ranked: list[Arrival]) -> None:
     """Draw a line for each group, the soonest at the top."""
     labels = []
     for place, arrival in enumerate(ranked):
-        number, (_, low, high) = arrival.group.number, arrival.interval
-        color, marker = (
-            style(number)["color"],
-            MARKERS[number % len(MARKERS)] if arrival.is_complete else r"$\rightarrow$",
-        )
-        axis.plot([arrival.at_least], [place], color=color, marker=marker, markersize=7 if arrival.is_complete else 14)
+        _, low, high = arrival.interval
+        color = style(arrival.group.number)["color"]
+        look = {"markersize": 7} if arrival.is_complete else {"marker": r"$\rightarrow$", "markersize": 14}
+        draw_curve(axis, arrival.group.number, arrival.group.implementation, [arrival.at_least], [place], **look)
         axis.hlines(place, low, high, color=color)
         time = f"{'over ' * (not arrival.is_complete)}{format_seconds(arrival.at_least)} s"
         labels.append(f"{arrival.group.implementation}: {'no time' if math.isnan(arrival.at_least) else time}")
@@ -143,4 +146,3 @@ def draw_arrivals(axis: Any, ranked: list[Arrival]) -> None:
         axis.set_xscale("log")
     label_axis(axis, "", "")
     axis.set_yticks(range(len(ranked)), labels)
-    axis.set_ylim(len(ranked) - 0.4, -0.6)

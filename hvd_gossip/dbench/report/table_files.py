@@ -43,14 +43,14 @@ HEADING_WIDTH = 10
 TEXT_WIDTH = 24
 """The characters after which a heading, or the text of another cell, continues on a new line."""
 LATEX_TABLE = r"""% Requires \usepackage{{booktabs,graphicx}}. A table that is wider than the line is scaled to fit.
-\resizebox{{\ifdim\width>\linewidth\linewidth\else\width\fi}}{{!}}{{\small\setlength{{\tabcolsep}}{{3pt}}%
+\noindent\resizebox{{\ifdim\width>\linewidth\linewidth\else\width\fi}}{{!}}{{\small\setlength{{\tabcolsep}}{{3pt}}%
 \begin{{tabular}}{{{alignment}}}
 \toprule
 {head}
 \midrule
 {body}
 \bottomrule
-\end{{tabular}}}}
+\end{{tabular}}}}%
 % {caption}
 """
 
@@ -64,26 +64,26 @@ def latex_table(rows: Rows, caption: str) -> str:
     """Return rows as a table that fits the line, and a caption in a comment below it."""
     alignment = ["r" if is_number else "l" for is_number in has_numbers(rows)]
 
-    def line(cells: list[object], width: int) -> str:
-        texts = (latex_cell(str(cell), side, width) for cell, side in zip(cells, alignment, strict=True))
+    def line(cells: list[object], width: int, anchor: str) -> str:
+        texts = (latex_cell(str(cell), side, width, anchor) for cell, side in zip(cells, alignment, strict=True))
         return " & ".join(texts) + r" \\"
 
     headings, *body = lines(rows)
     return LATEX_TABLE.format(
         alignment="".join(alignment),
-        head=line(headings, HEADING_WIDTH),
-        body="\n".join(line(cells, TEXT_WIDTH) for cells in body),
+        head=line(headings, HEADING_WIDTH, "b"),
+        body="\n".join(line(cells, TEXT_WIDTH, "t") for cells in body),
         caption=latex_text(caption).strip(),
     )
 
 
-def latex_cell(text: str, side: str, width: int) -> str:
-    """Return a cell, in several lines if it is long."""
+def latex_cell(text: str, side: str, width: int, anchor: str) -> str:
+    """Return a cell, in several lines if it is long. `anchor` aligns its top ("t") or bottom ("b") line."""
     parts = [latex_text(part) for part in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)]
     if len(parts) < 2:
         return "".join(parts)
     stacked = r" \\ ".join(parts)
-    return rf"\begin{{tabular}}[b]{{@{{}}{side}@{{}}}}{stacked}\end{{tabular}}"
+    return rf"\begin{{tabular}}[{anchor}]{{@{{}}{side}@{{}}}}{stacked}\end{{tabular}}"
 
 
 def latex_text(text: str) -> str:

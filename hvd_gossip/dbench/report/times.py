@@ -8,10 +8,10 @@ import numpy as np
 
 from hvd_gossip.dbench.modelled_time import mean_times
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.dbench.report.panel import Panel, side_by_side
 from hvd_gossip.dbench.report.time_to_target import duration_of
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import COLORS, add_legend, blank_figure, draw_curve, labeled, whole_ticks
+from hvd_gossip.utils.plotting import COLORS, blank_figure, draw_curve, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["plot_pace", "plot_step"]
@@ -22,7 +22,6 @@ PARTS = {
     "recording of norms": "norms_seconds_per_step",
 }
 """The parts of a step, with their entries in the records."""
-PACE_TITLE = "Pace of the replicas"
 SUMS = ("steps", "exchanges", "compute_seconds", "wait_seconds", "exchange_seconds")
 
 
@@ -69,17 +68,13 @@ def plot_step(data: ReportData) -> Panel:
     axis.set(xlabel="ms per step")
     axis.grid(axis="x", alpha=0.3)
     axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(PARTS), frameon=False)
-    rows: Rows = [
-        {
-            "implementation": group.implementation,
-            "n": group.n,
-            **{f"{name} (ms)": value for name, value in parts.items()},
-        }
-        for group, parts in zip(data.groups, times, strict=True)
-    ]
+    rows: Rows = []
+    for group, parts in zip(data.groups, times, strict=True):
+        numbers = {f"{name} (ms)": value for name, value in parts.items()}
+        rows.append({"implementation": group.implementation, "n": group.n, **numbers})
     caption = "Median over all epochs except the first, averaged over seeds."
     if data.first_run.is_modelled:
-        caption = "Modeled times. Communication is the time that overlap does not save, plus waiting for stragglers."
+        caption = "Modeled times. Communication is the time that overlap does not hide, plus waiting for stragglers."
     return Panel("costs", "Computation and communication", caption, figure, rows)
 
 
@@ -101,39 +96,23 @@ def plot_pace(data: ReportData) -> Panel:
     groups = [(group, values) for group in data.groups if (values := totals(group))]
     if not groups:
         return Panel.empty("pace")
-    figure = blank_figure(11, 3.8)
-    axes = figure.subplots(1, 2)
+    figure, axes = side_by_side(2)
+    rows: Rows = []
     for number, (group, values) in enumerate(groups):
         label = f"{group.implementation}, n = {group.n:,}"
+        replicas = range(len(values["steps"]))
         for axis, name in zip(axes, ("steps per second", "wait_seconds"), strict=True):
-            draw_curve(
-                axis, number, label, range(len(values[name])), values[name], marker="o", markersize=3, linewidth=1
-            )
+            draw_curve(axis, number, label, replicas, values[name], marker="o", markersize=3, linewidth=1)
+        for replica in replicas:
+            numbers = {name.replace("_seconds", " (s)"): float(value[replica]) for name, value in values.items()}
+            rows.append({"implementation": group.implementation, "n": group.n, "replica": replica, **numbers})
     for axis, name in zip(axes, ("steps per second, without waiting", "seconds of waiting"), strict=True):
-        axis.set(xlabel="replica", ylabel=name)
+        label_axis(axis, name, "replica")
         axis.set_ylim(bottom=0)
         whole_ticks(axis)
-        axis.grid(alpha=0.3)
-    add_legend(
-        axes[0], labeled(axes[0]), loc="lower left", bbox_to_anchor=(0.0, 1.0), ncols=2, frameon=False, fontsize=8
-    )
+    legend(figure)
     caption = (
         "Means over seeds. Replicas wait for a straggler only at the end of an epoch. In the table, the staleness of "
         "a gradient is the number of steps that other replicas took while it was computed."
     )
-    return Panel(
-        "pace", PACE_TITLE, caption, figure, [row for group, values in groups for row in pace_rows(group, values)]
-    )
-
-
-def pace_rows(group: Group, values: dict[str, np.ndarray]) -> Rows:
-    """Return a row for each replica."""
-    return [
-        {
-            "implementation": group.implementation,
-            "n": group.n,
-            "replica": replica,
-            **{name.replace("_seconds", " (s)"): float(value[replica]) for name, value in values.items()},
-        }
-        for replica in range(len(values["steps"]))
-    ]
+    return Panel("pace", "Pace of the replicas", caption, figure, rows)

@@ -83,6 +83,21 @@ def test_a_late_average_saves_as_much_as_any_overlap(bandwidth: float, overlap: 
     assert blocking - overlapped == pytest.approx(min(2 * COMPUTE, exchange))
 
 
+@pytest.mark.parametrize(
+    ("method", "hidden"),
+    [
+        ({"algorithm": "allreduce"}, 2 / 3),
+        ({"algorithm": "dpsgd", "graph": "complete", "overlap": True}, 1 / 3),
+        ({"algorithm": "dpsgd:order=awc", "graph": "complete", "overlap": True}, 1),
+        ({"algorithm": "delay_by_one"}, 1),
+    ],
+    ids=str,
+)
+def test_every_method_hides_its_exchange_for_as_long_as_it_computes_beside_it(method: dict, hidden: float) -> None:
+    blocking = clocked(125e6, algorithm="local_sgd:period=1")
+    assert blocking - clocked(125e6, **method) == pytest.approx(hidden * COMPUTE, rel=1e-2)
+
+
 @pytest.mark.parametrize(("nodes", "vectors"), [((), 4), ((0, 0, 0, 0, 1, 1, 1, 1), 1)])
 def test_a_packed_mean_crosses_the_network_less_if_it_begins_within_nodes(nodes: tuple[int, ...], vectors: int) -> None:
     """Otherwise each of four ranks sends half of its slices to the other node, in both phases."""

@@ -15,8 +15,9 @@ import signal
 import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, NoReturn
+
+import psutil
 
 from hvd_gossip.comm.runtime import launcher, ports, process
 from hvd_gossip.comm.runtime.network import has_rdma
@@ -28,9 +29,6 @@ START_SECONDS = float(os.environ.get("HVD_GOSSIP_START_SECONDS", "600"))
 
 PREPARED_RANKS = 4096
 """Up to so many ranks, Open MPI prepares for all peers when it starts, if the network is TCP."""
-
-LOADED = Path("/proc/self/maps")
-"""Lists the libraries of this process."""
 
 PMIX_LIBRARY = "libpmix.so.2"
 PMIX_JOB_CTRL_SIGNAL = b"pmix.jctrl.sig"
@@ -127,7 +125,7 @@ def gpu_library_problem(version: str) -> str | None:
     """Return why an MPI with this description would abort at its start, with what to do, or None."""
     if "CRAY MPICH" not in version.upper() or os.environ.get("MPICH_GPU_SUPPORT_ENABLED", "0") == "0":
         return None
-    if "libmpi_gtl_" in LOADED.read_text():
+    if any("libmpi_gtl_" in mapped.path for mapped in psutil.Process().memory_maps()):
         return None
     return (
         "MPICH_GPU_SUPPORT_ENABLED is set, but Cray's GTL library is not linked, so MPI would abort. Unset the "

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import psutil
 import torch
 import torch.distributed as dist
 
@@ -17,8 +17,6 @@ from hvd_gossip.comm.transport.torch_group import keep_launch_order
 
 __all__ = ["BACKENDS", "choose_device", "connecting_on_demand", "start_default_group"]
 
-SIOCGIFADDR = 0x8915
-"""Linux's request for the address of a network interface."""
 LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
 BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
 
@@ -98,9 +96,7 @@ def own_address() -> str:
             return socket.gethostbyname(socket.gethostname())
         except OSError:
             return "127.0.0.1"
-    with socket.socket() as probe:
-        try:
-            answer = fcntl.ioctl(probe, SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
-        except OSError as error:
-            raise ValueError(f"GLOO_SOCKET_IFNAME is {interface!r}, which has no IPv4 address ({error}).") from error
-    return socket.inet_ntoa(answer[20:24])
+    for address in psutil.net_if_addrs().get(interface, ()):
+        if address.family == socket.AF_INET:
+            return address.address
+    raise ValueError(f"GLOO_SOCKET_IFNAME is {interface!r}, which has no IPv4 address.")

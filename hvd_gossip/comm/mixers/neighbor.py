@@ -480,7 +480,7 @@ class NeighborMixer(RankMixer):
             if index == 0:
                 self.traffic.neighbors += int(sent.neighbors[self.world.rank])
         self.traffic.messages += messages
-        self.traffic.waited = self._waited()
+        self.traffic.waited = self._waiting_for.waited + self._packed.waiting_for.waited
 
     def _count_edges(self, nbytes: int, messages: int) -> None:
         """Add `nbytes` for each out-neighbor to the traffic."""
@@ -489,7 +489,7 @@ class NeighborMixer(RankMixer):
         self.traffic.inter_node_bytes += self._remote_degree * nbytes
         self.traffic.messages += messages
         self.traffic.neighbors += degree
-        self.traffic.waited = self._waited()
+        self.traffic.waited = self._waiting_for.waited + self._packed.waiting_for.waited
 
     def _count_mean(self, buffers: Buffers) -> None:
         for buffer in buffers:
@@ -497,18 +497,7 @@ class NeighborMixer(RankMixer):
 
     def _count_packed(self, packed: Packed) -> None:
         count_packed_mean(self.traffic, packed, self.size, self._nodes)
-        self.traffic.waited = self._waited()
-
-    def _waited(self) -> float:
-        if self.choice.group:
-            return self.choice.group.waited
-        seconds = self._vectors.direct.waited + self._vectors.routes.waited + self._compressed.waited
-        seconds += self._packed.waited
-        if self.bound:
-            seconds += self._parameters.direct.waited
-        if self._overlap_routes:
-            seconds += self._overlap_routes.waited
-        return seconds
+        self.traffic.waited = self._waiting_for.waited + self._packed.waiting_for.waited
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None

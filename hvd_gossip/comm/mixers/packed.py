@@ -31,6 +31,9 @@ class PackedMeans:
         traffic: the counters to which waiting times are added.
         thread: runs the means in the background over MPI, or None if MPI allows no second thread.
         name: for stall reports.
+
+    Attributes:
+        waiting_for: the context of its waits.
     """
 
     def __init__(self, graphs: DistGraphs, traffic: Traffic, thread: ProgressThread | None, name: str) -> None:
@@ -39,7 +42,7 @@ class PackedMeans:
         self._thread = thread
         self._running: list[BackgroundAverage] = []
         self._count = 0
-        self._waiting_for = graphs.world.stall_reporter.context(name, lambda: self._count, self._describe_wait)
+        self.waiting_for = graphs.world.stall_reporter.context(name, lambda: self._count, self._describe_wait)
         self._side_lock = create_side_lock() if graphs.world.may_lose_ranks else nullcontext()
 
     def use(self, group: TorchGroup | None, chunk_bytes: int, is_direct: bool) -> None:
@@ -47,11 +50,6 @@ class PackedMeans:
         backend = BatchBackend(group) if group else ChunkedBackend(chunk_bytes, self._graphs.world.latency, is_direct)
         self._transport = PackedTransport(self._graphs, backend)
         self._group = group
-
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for other ranks so far."""
-        return self._transport.waited
 
     def start(self, packed: Packed, in_background: bool) -> Work:
         """Start a mean. It is complete at once unless it shall and can run in the background."""
@@ -63,7 +61,7 @@ class PackedMeans:
             for running in self._running:
                 running.wait_for_transport()
             self._count += 1
-            with profile_range("exchange"), self._traffic.timed(), self._waiting_for:
+            with profile_range("exchange"), self._traffic.timed(), self.waiting_for:
                 finish(self._transport.steps(packed, means))
             return Work(packed.vectors, means)
 
@@ -75,12 +73,12 @@ class PackedMeans:
         def run(_: object) -> int:
             # Open MPI gets an agreement on failed ranks wrong if this thread calls it at the same time. Agreements can
             # wait for packed means, because all ranks start these within the same step.
-            with self._side_lock, profile_range("exchange"), self._waiting_for:
+            with self._side_lock, profile_range("exchange"), self.waiting_for:
                 return finish(steps)
 
         work = BackgroundAverage(vectors, vectors, means, None, self._traffic, self._release, lambda *_: None)
         if self._group:
-            work.enqueue(self._group, steps, self._waiting_for)
+            work.enqueue(self._group, steps, self.waiting_for)
         elif self._thread:
             work.submit(self._thread, run)
         self._running.append(work)

@@ -117,9 +117,10 @@ class StallContext:
         is_deferred: returns whether the program does not need the result yet. A wait counts only from then on.
         last_wait: the seconds of the last wait that was not over at once, if such waits are likely to be alike. After
             a long one, the next does not begin by spinning. None turns this off.
+        waited: the seconds of all waits in this context so far.
     """
 
-    __slots__ = ("announce", "describe", "is_deferred", "last_wait", "limited", "operation")
+    __slots__ = ("announce", "describe", "is_deferred", "last_wait", "operation", "waited")
 
     def __init__(
         self,
@@ -130,6 +131,7 @@ class StallContext:
         self.describe, self.announce, self.operation = describe, announce, operation
         self.is_deferred: Callable[[], bool] = lambda: False
         self.last_wait: float | None = None
+        self.waited = 0.0
 
     def __enter__(self) -> None:
         _thread.contexts.append(self)
@@ -193,6 +195,7 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
         raise
     if context.last_wait is not None:
         context.last_wait = seconds
+    context.waited += seconds
     return seconds
 
 

@@ -155,11 +155,6 @@ class Backend(ABC):
     max_pieces: int | None = None
     unit = 1
 
-    @property
-    @abstractmethod
-    def waited(self) -> float:
-        """Seconds spent waiting for other ranks so far."""
-
     @abstractmethod
     def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
         """Start to exchange one slice with each peer, and return a function that waits for the exchange."""
@@ -247,10 +242,6 @@ class BackendTransport(Transport):
         self._graphs = graphs
         self._backend = backend
         self._staging = Staging()
-
-    @property
-    def waited(self) -> float:
-        return self._backend.waited
 
     def connect(self, topology: Topology) -> None:
         if self._backend.is_mpi:

@@ -93,11 +93,6 @@ class Transport(ABC):
     layout = b""
     _published: Buffers = ()
 
-    @property
-    @abstractmethod
-    def waited(self) -> float:
-        """Seconds spent waiting for others so far."""
-
     @abstractmethod
     def prepare(self, topology: Topology, row: Row) -> None:
         """Use this graph, of which this rank has `row`, from now on; sends nothing."""

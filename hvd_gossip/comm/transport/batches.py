@@ -112,10 +112,6 @@ class BatchBackend(Backend):
         self.max_pieces = None if group.blocks_host else MAX_PIECES
         self.unit = 1 if group.blocks_host else ALIGNED_LENGTH
 
-    @property
-    def waited(self) -> float:
-        return self._group.waited
-
     def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
         assert isinstance(peers, Edges)
         self.messages += len(peers.destinations)

@@ -97,12 +97,6 @@ class GroupTransport(BackendTransport):
         self._ring: Ring | None = None
         self.peers: list[int] = []
 
-    @property
-    def waited(self) -> float:
-        # The backends of torch.distributed all report the time of the process group that they share.
-        others = [self._direct, self._cliques, self._ring] if self._backend.is_mpi else []
-        return self._backend.waited + sum([other.waited for other in others if other])
-
     def prepare(self, topology: Topology, row: Row) -> None:
         assert isinstance(topology, GroupMeans)
         if topology.groups is not self._groups:

@@ -60,10 +60,6 @@ class MessageTransport(BackendTransport):
         self._published = memory.own.vectors if memory else ()
         self._near = Peers({}, (), ())
 
-    @property
-    def waited(self) -> float:
-        return self._backend.waited + (self._memory.waited if self._memory else 0.0)
-
     def prepare(self, topology: Topology, row: Row) -> None:
         self._edges = topology
         self._row = row
@@ -75,7 +71,7 @@ class MessageTransport(BackendTransport):
         if self._memory:
             sources = [rank for rank in row.sources.tolist() if rank in self._memory.segments]
             destinations = [rank for rank in row.destinations.tolist() if rank in self._memory.segments]
-            self._near = self._memory.peers(sources, destinations)
+            self._near = Peers(self._memory.segments, sources, destinations)
 
     def _chunk_length(self, vector: Tensor, dtype: torch.dtype) -> int:
         """Return the number of values in a chunk of a vector that is sent as `dtype`. It is the same on all ranks."""
@@ -209,11 +205,6 @@ class CompressedAverage:
     def __init__(self, chunk_bytes: int = CHUNK_BYTES, latency: float = 0.0) -> None:
         self.chunk_bytes = chunk_bytes
         self._backend = MpiBackend(chunk_bytes, latency)
-
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for messages so far."""
-        return self._backend.waited
 
     def average(
         self, exchange: Callable[[Tensor], list[Tensor]], row: Row, x: Tensor, compressor: Compressor, seed: int

@@ -66,7 +66,6 @@ class MpiBackend(Backend):
         self.piece_bytes = TCP_PIECE_BYTES if chunk_bytes <= EAGER_BYTES else PIECE_BYTES
         self.lead_bytes = MAX_IN_FLIGHT_BYTES
         self.needs_staging = not is_direct
-        self._waited = 0.0
         self._window = Window(latency)
         # Exchanges of slices are only paced after `pace` has set these two attributes.
         self._arrivals: Arrivals | None = None
@@ -75,10 +74,6 @@ class MpiBackend(Backend):
         # A request that a failure leaves behind goes on using its memory, which must not be freed.
         self._memories: set[Tensor] = set()
         self._unfinished: dict[int, object] = {}
-
-    @property
-    def waited(self) -> float:
-        return self._waited
 
     def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
         # MPI knows no streams.
@@ -96,10 +91,10 @@ class MpiBackend(Backend):
 
     def _wait(self, done: Callable[[], bool], received: Slices) -> None:
         if self._arrivals:
-            self._waited += stall.wait(done, nap=self._window.nap(self.in_flight() * self._call_bytes))
+            stall.wait(done, nap=self._window.nap(self.in_flight() * self._call_bytes))
             self._arrivals.count(sum(received.lengths) * received.tensor.itemsize)
         else:
-            self._waited += stall.wait(done)
+            stall.wait(done)
         del self._unfinished[id(received)]
 
     def in_flight(self) -> int:
@@ -119,7 +114,7 @@ class MpiBackend(Backend):
             self._proposal = torch.tensor([self._window.queue_bytes() or self.piece_bytes], device="cpu")
             done, _, space = self._start_chunk(peers, degree, self._proposal, torch.int64)
             yield from repeat(members * (nbytes // itemsize), FIRST_PIECES)
-            self._waited += stall.wait(done, nap=self._window.nap(self._call_bytes))
+            stall.wait(done, nap=self._window.nap(self._call_bytes))
             agreed_bytes = median_high(torch.cat([self._proposal, *space.parts]).tolist())
             self._free.append(space)
             nbytes = self._slice_bytes(agreed_bytes, members)
@@ -134,7 +129,7 @@ class MpiBackend(Backend):
         self._unfinished[id(chunks)] = chunks
         if len(chunks) == 1:
             done, _, space = self._start_chunk(peers, degree, chunks[0], dtype)
-            self._waited += stall.wait(done)
+            stall.wait(done)
             yield space.parts
             self._free.append(space)
         elif chunks:
@@ -146,7 +141,7 @@ class MpiBackend(Backend):
                 for chunk in chunks[index + len(pending) : index + min(ahead, self._window.size(nbytes))]:
                     pending.append(self._start_chunk(peers, degree, chunk, dtype))
                 done, _, space = pending[0]
-                self._waited += stall.wait(done, nap=self._window.nap(len(pending) * nbytes))
+                stall.wait(done, nap=self._window.nap(len(pending) * nbytes))
                 pending.popleft()
                 arrivals.count(nbytes)
                 yield space.parts

@@ -222,11 +222,6 @@ class PackedTransport:
         self._teams: dict[object, list[Team]] = {}
         self.current: tuple[str, list[int]] = "", []
 
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for other ranks so far."""
-        return self._backend.waited
-
     def _teams_of(self, packed: Packed) -> list[Team]:
         """Return this rank's groups. The first call for a kind of vector is collective."""
         key = packed.nodes, packed.is_equal_on_node

@@ -44,11 +44,6 @@ class Ring:
         source, destination = (self._members[(self._place + shift) % self._size] for shift in (-places, places))
         return Edges(self._comm, [source], [destination])
 
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for messages so far."""
-        return self._backend.waited
-
     def slices(self, values: Tensor) -> Tensor:
         """Return a view of a real vector as [members, chunks, length], without the few values that are left over."""
         count = self._count(len(values), values.dtype)

@@ -61,11 +61,6 @@ class Routes:
         needs_mean |= self._prefers_mean
         self._mean = MeanTransport(graphs.world, group) if needs_mean else None
 
-    @property
-    def waited(self) -> float:
-        """Seconds that these transports have waited for messages of MPI so far."""
-        return self._cliques.waited + self.groups.waited
-
     def find(self, topology: Topology, direct: Transport) -> Transport:
         """Return the transport of a graph, alike on all ranks; `direct` exchanges whole vectors along its edges."""
         if self._mean and (topology.is_allreduce or (self._prefers_mean and is_single_group(topology))):
@@ -88,10 +83,6 @@ class MeanTransport(Transport):
     def __init__(self, world: World, group: TorchGroup | None) -> None:
         self._carrier = group or Sums(world, world.unique_name("sums"))
         self._messages = 2 * (world.size - 1)
-
-    @property
-    def waited(self) -> float:
-        return 0.0
 
     def prepare(self, topology: Topology, row: Row) -> None:
         """Do nothing: there is only one such graph."""

@@ -101,8 +101,6 @@ class ScriptGroup:
         nodes: the node of each rank, named by its first rank.
     """
 
-    waited = 0.0
-
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device, caller: Caller = HOOK) -> None:
         self._group = group
         self._caller = caller

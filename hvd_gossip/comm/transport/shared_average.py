@@ -97,7 +97,7 @@ class SharedTransport(Transport):
         if is_sliced:
             parameters.move_to(memory.own.vectors)
             others = [other for other in memory.segments if other != rank]
-            self._everybody = memory.peers(others, others)
+            self._everybody = Peers(memory.segments, others, others)
             self._slices = [self._slices_of(index) for index in range(len(memory.own.vectors))]
             forks.keep_private(memory.own.memory, memory.own.flags.address)
 
@@ -123,10 +123,6 @@ class SharedTransport(Transport):
                     graph = graph._replace(prepare_kernels=partial(SharedTransport.mean_kernels, topology=topology))
             self._prepared[key] = graph
         self._graph, self._fingerprint = graph, topology.short_fingerprint
-
-    @property
-    def waited(self) -> float:
-        return self._memory.waited
 
     def keeps_cliques(self, topology: Topology) -> bool:
         is_large = topology.degree >= MAX_READ_VECTORS and self._memory.nbytes >= CHUNK_BYTES
@@ -223,5 +219,5 @@ def pieces_of_mean(
 
 def prepare_row(memory: SharedBuffers, row: Row, lattice: Lattice | None) -> PreparedGraph:
     """Return whom a rank waits for where it computes its own row."""
-    peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
+    peers = Peers(memory.segments, row.sources.tolist(), row.destinations.tolist())
     return PreparedGraph(peers, partial(SharedTransport.row_kernels, row=row, lattice=lattice), {})

@@ -99,7 +99,6 @@ class SharedBuffers:
         segments: by rank of the world, of the ranks that share this rank's memory, itself included.
         own: this rank's segment.
         nbytes: of all vectors of one rank.
-        waited: seconds spent waiting for others so far.
 
     Raises:
         OSError: on every rank of the node, where /dev/shm is missing or too small.
@@ -113,14 +112,9 @@ class SharedBuffers:
         self.segments = {rank: Segment(memory, kinds) for rank, memory in zip(ranks, memories, strict=True)}
         self.own = self.segments[world.rank]
         self.nbytes = sum(length * dtype.itemsize for dtype, length in kinds)
-        self.waited = 0.0
         self._rounds = 0
         self._peers = Peers(self.segments, (), ())
         self._fence = memory_fence()
-
-    def peers(self, sources: Sequence[int], destinations: Sequence[int]) -> Peers:
-        """Return ranks of this node with everything prepared to wait for them."""
-        return Peers(self.segments, sources, destinations)
 
     def post_and_start(self, peers: Peers, fingerprint: int) -> None:
         """Let others read the vectors, after `wait`, and wait until the sources can be read.
@@ -132,15 +126,14 @@ class SharedBuffers:
         Raises:
             ValueError: a source has another graph in this round.
         """
-        start, flags, number = time.perf_counter(), self.own.flags.values, self._rounds + 1
+        flags = self.own.flags.values
+        number = self._rounds + 1
         # The fingerprint has to be visible before the number that announces it.
         flags[FINGERPRINT] = fingerprint
         self._fence()
         flags[POSTED] = number
-        if peers.wait_posted(number, stall.spins()) < len(peers.sources):
-            self._wait_for(peers.sources, POSTED, number)
+        self._wait_for(peers.wait_posted, peers.sources, POSTED, number)
         self._peers = peers
-        self.waited += time.perf_counter() - start
         for source, other in zip(peers.sources, peers.source_flags, strict=True):
             if other.values[FINGERPRINT] != fingerprint:
                 raise ValueError(
@@ -156,13 +149,15 @@ class SharedBuffers:
 
     def wait(self) -> None:
         """Wait until all destinations have read this rank."""
-        start = time.perf_counter()
-        if self._peers.wait_completed(self._rounds, stall.spins()) < len(self._peers.destinations):
-            self._wait_for(self._peers.destinations, COMPLETED, self._rounds)
-        self.waited += time.perf_counter() - start
+        self._wait_for(self._peers.wait_completed, self._peers.destinations, COMPLETED, self._rounds)
 
-    def _wait_for(self, ranks: Sequence[int], flag: int, number: int) -> None:
-        """Wait for ranks that are not there within microseconds."""
+    def _wait_for(self, spin: Callable[[int, int], int], ranks: Sequence[int], flag: int, number: int) -> None:
+        """Wait until a flag of some ranks has reached a number. Most are there within the microseconds of the spin."""
+        start = time.perf_counter()
+        reached = spin(number, stall.spins())
+        stall.current_context().waited += time.perf_counter() - start
+        if reached == len(ranks):
+            return
         for rank in ranks:
             flags = self.segments[rank].flags.values
             stall.wait(lambda flags=flags: flags[flag] >= number or self._advance_mpi(), rank)  # type: ignore[misc]

@@ -221,7 +221,6 @@ class TorchGroup:
         device: of all tensors that travel.
         blocks_host: whether a wait holds up the caller, as Gloo's does; NCCL's holds up the current stream.
         spans_nodes: whether the ranks do.
-        waited: seconds for which the caller was held up so far.
         unfinished: each completes work whose messages are under way.
         started: the number of operations so far that `wait_for_peers` can wait for.
         subgroups: the communicators for `collective`, or None with Gloo, which only has batches.
@@ -232,7 +231,8 @@ class TorchGroup:
 
     def __init__(self, world: World, backend: str, like: Tensor) -> None:
         self.rank, self.size, self.device = world.rank, world.size, like.device
-        self.blocks_host, self.spans_nodes, self.waited = backend == "gloo", world.local_size < world.size, 0.0
+        self.blocks_host = backend == "gloo"
+        self.spans_nodes = world.local_size < world.size
         self.unfinished: list[Callable[[], object]] = []
         self.started = 0
         self._awaited: deque[Wait] = deque()
@@ -323,8 +323,7 @@ class TorchGroup:
             RuntimeError: a peer has started another operation instead.
         """
         while self.started - len(self._awaited) < count:
-            wait = self._awaited.popleft()
-            self.waited += wait()
+            self._awaited.popleft()()
 
     def _prepare_launch(self, wait: Wait, connections: set[Hashable]) -> None:
         """Remember the wait for an operation's notices, and wait now if NCCL must not launch it without the peers."""
@@ -363,7 +362,7 @@ class TorchGroup:
         def arrive() -> None:
             # Gloo's batches do not queue behind each other, so each waits only for its own peers.
             if self.blocks_host:
-                self.waited += wait()
+                wait()
             self._complete(works, (sent, received))
 
         return arrive
@@ -417,7 +416,12 @@ class TorchGroup:
             # A barrier advances only while the other ranks call MPI, which they do not while they compute.
             return barrier.Test() or any(work.is_completed() for work in works)
 
-        wait = partial(self._sum_context(len(values)).wait, have_all_started)
+        caller = stall.current_context()
+        context = self._sum_context(len(values))
+
+        def wait() -> None:
+            caller.waited += context.wait(have_all_started)
+
         # NCCL chooses its algorithm by size and dtype, and each algorithm has its own connections.
         self._prepare_launch(wait, {(len(values), values.dtype)})
         count = self.started
@@ -441,7 +445,7 @@ class TorchGroup:
         with self._deadline:
             wait_for(works, kept)
             self._deadline.marks = accelerator.marks([self._like])
-        self.waited += time.perf_counter() - start
+        stall.current_context().waited += time.perf_counter() - start
 
     def _wait_at_exit(self) -> None:
         """Report a peer that has never started the last operations: closing the group would wait for it silently."""

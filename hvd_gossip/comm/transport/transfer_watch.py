@@ -33,8 +33,8 @@ SEND_SECONDS = 1.0
 """How long a rank waits for its own notices once it has those of its peers. Open MPI completes some sends only when
 the receiver calls it again, and that rank may have launched the operation already, and be waiting for its GPU."""
 
-Wait = Callable[[], float]
-"""Waits for the notices of an operation, and returns the seconds that it took."""
+Wait = Callable[[], None]
+"""Waits for the notices of an operation."""
 
 
 class Channel(NamedTuple):
@@ -77,8 +77,8 @@ class Notices:
                 deadline = time.monotonic() + SEND_SECONDS
             return time.monotonic() > deadline
 
-        def wait() -> float:
-            seconds = context.wait(is_done)
+        def wait() -> None:
+            context.wait(is_done)
             if deadline == math.inf:
                 self._release(peers, channel)
             else:
@@ -89,7 +89,6 @@ class Notices:
                     f"Ranks {self._comm.Get_rank()} and {other} have started different averages. All ranks must take "
                     "the same number of steps, and call the same operations in the same order."
                 )
-            return seconds
 
         return wait
 

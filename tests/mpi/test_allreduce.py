@@ -84,13 +84,6 @@ def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk):
         assert torch.equal(broadcast_(here, tensor, root, chunk), expected)
 
 
-def test_an_unknown_backend_and_an_impossible_wire_are_refused(here):
-    with pytest.raises(ValueError, match="did you mean 'horovod'"):
-        AllreduceMixer(here, "horovd")
-    with pytest.raises(ValueError, match="MPI cannot sum 16-bit floats"):
-        AllreduceMixer(here, "mpi", torch.float16)
-
-
 @needs_horovod
 @pytest.mark.parametrize("shared_memory", [True, False])
 @pytest.mark.two_ranks_suffice

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
+from hvd_gossip.comm.transport import dist_graph
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, build
 from hvd_gossip.graphs import Circulant, MatrixTopology, Row, complete, exponential, ring
 
@@ -51,15 +52,16 @@ def test_in_a_clique_no_two_ranks_send_to_the_same_rank_at_the_same_time(here):
 
 
 def test_a_graph_that_comes_back_is_built_once(here):
-    with DistGraphs(here, limit=2) as graphs:
+    with DistGraphs(here) as graphs:
         first = graphs[ring(here.size)]
         assert graphs[ring(here.size)] is first
         assert graphs.built == 1
 
 
-def test_only_as_many_as_the_limit_are_kept(here):
+def test_only_as_many_as_the_limit_are_kept(here, monkeypatch):
+    monkeypatch.setattr(dist_graph, "CACHED_GRAPHS", 2)
     shifts = [Circulant("shift", here.size, (shift,)) for shift in range(here.size)]
-    with DistGraphs(here, limit=2) as graphs:
+    with DistGraphs(here) as graphs:
         for topology in (*shifts, *shifts):
             graphs[topology]
         # Up to two stay; with more, each has been dropped before it comes back.
@@ -88,8 +90,9 @@ def test_five_thousand_rebuilds_leave_nothing_behind(here):
 
 
 @pytest.mark.two_ranks_suffice
-def test_the_store_frees_what_it_drops(here):
-    with DistGraphs(here, limit=1) as graphs:
+def test_the_store_frees_what_it_drops(here, monkeypatch):
+    monkeypatch.setattr(dist_graph, "CACHED_GRAPHS", 1)
+    with DistGraphs(here) as graphs:
         for _ in range(1500):
             graphs[empty(here.size)]
             graphs[complete(here.size)]

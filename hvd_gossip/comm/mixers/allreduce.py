@@ -18,7 +18,6 @@ from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.utils import spec_string
 
 __all__ = ["ALLREDUCE_BACKENDS", "AllreduceMixer"]
 
@@ -49,7 +48,6 @@ class AllreduceMixer(RankMixer):
         horovod: takes Horovod's means, once that has been started.
 
     Raises:
-        ValueError: unknown backend, or a compression that it does not have.
         RuntimeError: Horovod cannot be used here.
     """
 
@@ -60,21 +58,12 @@ class AllreduceMixer(RankMixer):
         compression: torch.dtype | None = None,
         choice: TransportChoice | None = None,
     ) -> None:
-        spec_string.check_choice("allreduce_backend", backend, ALLREDUCE_BACKENDS)
-        # Optimizers ask the compatibility table first. Without this guard, a direct caller would send 32 bits unawares.
-        if backend == "mpi" and compression is not None:
-            raise ValueError(
-                "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. "
-                "Use 'horovod', 'nccl' or 'gloo'."
-            )
         self.size = world.size
         self.traffic = Traffic()
         self._world = world
         self._backend = backend
         self.horovod: HorovodMean | None = None
         self._sums: allreduce.Sums | None = None
-        if backend in BACKENDS and choice is None:
-            raise ValueError(f"allreduce_backend={backend!r} requires a TransportChoice to start the backend.")
         self._choice, self._compression = choice or TransportChoice(world), compression
         if backend == "horovod" and choice is None:
             self._start_horovod()

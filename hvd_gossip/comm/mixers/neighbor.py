@@ -29,7 +29,7 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.groups import GroupTransport
-from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
+from hvd_gossip.comm.transport.messages import NeighborAverage, compressed_average
 from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
@@ -138,7 +138,6 @@ class NeighborMixer(RankMixer):
         self._overlap = overlap
         self._follow_schedule(schedule)
         self._chunk_bytes = chunk_bytes or base.chunk_bytes(world)
-        self._compressed = CompressedAverage(self._chunk_bytes, world.latency)
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory))
         # Groups send slices to each other, and would not read a published copy.
         self._node = (node or world.node) if shared and not groups else None
@@ -169,18 +168,16 @@ class NeighborMixer(RankMixer):
 
     # Transports
 
-    def _new_average(self) -> NeighborAverage:
-        return NeighborAverage(self._chunk_bytes, self._compression, self.world.latency, self.choice.is_direct)
-
     def _follow_choice(self) -> None:
         """Create the transports for vectors that are not bound."""
         group = self.choice.group
         self._chosen = group, self.choice.is_direct
+        self._average = NeighborAverage(self._chunk_bytes, self._compression, self.world.latency, self.choice.is_direct)
         self._pooled = self._pool()
         if group and isinstance(self.schedule, GroupCycle):
             connect_node(group, self.world.nodes())
-        direct = direct_transport(self.graphs, self._new_average(), group)
-        self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
+        direct = direct_transport(self.graphs, self._average, group)
+        self._vectors = Channel(direct, Routes(self.graphs, self._average, group))
         self._packed.use(group, self._chunk_bytes, self.choice.is_direct)
 
     def bind(self, parameters: FlatParameters) -> None:
@@ -194,13 +191,13 @@ class NeighborMixer(RankMixer):
             self._follow_choice()
             self.unbind()
         if self.choice.group:
-            transport: Transport | None = direct_transport(self.graphs, self._new_average(), self.choice.group)
+            transport: Transport | None = direct_transport(self.graphs, self._average, self.choice.group)
         else:
-            transport = bind_parameters(self.world, parameters, self._new_average(), self._node, self._overlap)
+            transport = bind_parameters(self.world, parameters, self._average, self._node, self._overlap)
         if transport:
             if self._overlap:
                 # Ranks may average parameters and other vectors in different orders, so they share no communicator.
-                self._overlap_routes = Routes(DistGraphs(self.world), self._new_average(), self.choice.group)
+                self._overlap_routes = Routes(DistGraphs(self.world), self._average, self.choice.group)
             self._parameters = Channel(transport, self._overlap_routes or self._vectors.routes)
             self.bound = parameters.buffers
             self._bound_bytes = self._sent_bytes(self.bound)
@@ -368,15 +365,13 @@ class NeighborMixer(RankMixer):
             if group := self.choice.group:
                 exchange: Callable[[Tensor], list[Tensor]] = partial(exchange_now, group, row, key)
             else:
-                exchange = partial(self._compressed.receive, self.graphs[self._topology], row)
-            results = [
-                self._compressed.average(exchange, row, b.cpu(), compressor, seed + i) for i, b in enumerate(buffers)
-            ]
-        sizes = [len(result.payload) for result in results]
+                exchange = partial(self._average.receive, self.graphs[self._topology])
+            results = [compressed_average(exchange, row, b.cpu(), compressor, seed + i) for i, b in enumerate(buffers)]
+        sizes = [size for size, _, _ in results]
         pieces = sum(-(-size // self._chunk_bytes) for size in sizes)
         self._count_edges(sum(sizes), len(row.destinations) * pieces)
-        own = [result.own.to(b.device) for result, b in zip(results, buffers, strict=True)]
-        averages = [result.average.to(b.device) for result, b in zip(results, buffers, strict=True)]
+        own = [decoded.to(b.device) for (_, decoded, _), b in zip(results, buffers, strict=True)]
+        averages = [average.to(b.device) for (_, _, average), b in zip(results, buffers, strict=True)]
         return own, averages
 
     # Background averages

@@ -22,7 +22,7 @@ from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import as_real
 
-__all__ = ["CHUNK_BYTES", "EAGER_BYTES", "MIN_CHUNK_BYTES", "Position", "Steps", "Transport", "chunk_bytes", "split"]
+__all__ = ["CHUNK_BYTES", "EAGER_BYTES", "Position", "Steps", "Transport", "chunk_bytes", "split"]
 
 CHUNK_BYTES = 1 << 20
 EAGER_BYTES = 60_000

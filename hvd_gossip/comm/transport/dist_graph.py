@@ -6,7 +6,6 @@ from bisect import bisect
 from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import contextmanager
-from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -36,7 +35,6 @@ class DistGraphs:
 
     Args:
         world: the ranks; every rank asks for the same topologies in the same order.
-        limit: how many communicators are cached; the one unused for longest is freed first.
         exclude: neighbors of this rank that the communicators leave out.
 
     Attributes:
@@ -49,11 +47,8 @@ class DistGraphs:
         True
     """
 
-    def __init__(self, world: World, limit: int = CACHED_GRAPHS, exclude: Collection[int] = ()) -> None:
-        if limit < 1:
-            raise ValueError(f"limit must be at least 1 communicator, but got {limit}.")
+    def __init__(self, world: World, exclude: Collection[int] = ()) -> None:
         self.world = world
-        self.limit = limit
         # Communicators are also built in the background, while the main thread uses the world's own.
         self._checks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("graphs"))
         self.comm, self._exclude = self._checks.comm, list(exclude)
@@ -68,7 +63,7 @@ class DistGraphs:
         key = topology.edge_key
         if key not in self._cache:
             self._last = None, None
-            while len(self._cache) >= self.limit:
+            while len(self._cache) >= CACHED_GRAPHS:
                 communicators.free_graph(self.comm, self._cache.popitem(last=False)[1])
             row = without_neighbors(topology.row(self.world.rank), self._exclude)
             self._cache[key] = self._build(row, topology.name)
@@ -116,9 +111,7 @@ class DistGraphs:
     def __enter__(self) -> DistGraphs:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.free()
 
 

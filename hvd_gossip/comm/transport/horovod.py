@@ -23,7 +23,6 @@ from hvd_gossip.utils import accelerator
 __all__ = [
     "HorovodMean",
     "Transfer",
-    "check_installed",
     "count_mean",
     "installation_problem",
     "installed",
@@ -203,7 +202,10 @@ class Transfer:
 
 def start(world: World) -> Any:
     """Import Horovod and start it on the ranks of `world`; returns `horovod.torch`."""
-    check_installed()
+    if not installed():
+        raise RuntimeError(f"The centralized baseline needs Horovod, which is not installed. {CURE}")
+    if problem := installation_problem():
+        raise RuntimeError(f"{problem}. {CURE}")
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         raise RuntimeError(
             f"Horovod requires MPI_THREAD_MULTIPLE ({MPI.THREAD_MULTIPLE}), but MPI runs at thread level "
@@ -274,15 +276,3 @@ def _wait_for_join() -> None:
     if _join is not None:
         _join.join()
     _join = None
-
-
-def check_installed() -> None:
-    """Check that Horovod is installed and loads.
-
-    Raises:
-        RuntimeError: it is not; says what to do instead.
-    """
-    if not installed():
-        raise RuntimeError(f"The centralized baseline needs Horovod, which is not installed. {CURE}")
-    if problem := installation_problem():
-        raise RuntimeError(f"{problem}. {CURE}")

@@ -6,14 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.comm.transport.backend import Backend, BackendTransport, check_buffer
-from hvd_gossip.comm.transport.base import CHUNK_BYTES, MIN_CHUNK_BYTES, Position, split
+from hvd_gossip.comm.transport.base import CHUNK_BYTES, Position, split
 from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
@@ -25,7 +24,7 @@ from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
 
-__all__ = ["CompressedAverage", "CompressedResult", "MessageTransport", "NeighborAverage"]
+__all__ = ["MessageTransport", "NeighborAverage", "compressed_average"]
 
 MAX_RECEIVED_BYTES = 512 << 20
 """For one chunk from each neighbor. Ada begins with 110 neighbors on 1,008 ranks, whose chunks would fill a GPU."""
@@ -157,10 +156,6 @@ class NeighborAverage:
         latency: float = 0.0,
         is_direct: bool = False,
     ) -> None:
-        if chunk_bytes < MIN_CHUNK_BYTES:
-            raise ValueError(
-                f"chunk_bytes must be at least {MIN_CHUNK_BYTES} (one complex number), but got {chunk_bytes}."
-            )
         self.chunk_bytes = chunk_bytes
         self.compression = compression
         self.is_direct = is_direct
@@ -177,62 +172,33 @@ class NeighborAverage:
             for number, parts in enumerate(self._backend.stream(graph, chunks, dtype)):
                 weighted.compute(chunks[number], chunks[number], parts)
 
-
-class CompressedResult(NamedTuple):
-    """The result of a compressed average.
-
-    Attributes:
-        payload: the bytes of C(x).
-        own: C(x).
-        average: `sum_j W[i, j] C(x_j)` in float32 or better.
-    """
-
-    payload: Tensor
-    own: Tensor
-    average: Tensor
-
-
-class CompressedAverage:
-    """`W C(x)` for this rank's row, where the bytes of C(x) travel.
-
-    Args:
-        chunk_bytes: at most so many bytes go to one neighbor in one call.
-        latency: that of the world.
-
-    Memory: the bytes of each in-neighbor, and two vectors.
-    """
-
-    def __init__(self, chunk_bytes: int = CHUNK_BYTES, latency: float = 0.0) -> None:
-        self.chunk_bytes = chunk_bytes
-        self._backend = MpiBackend(chunk_bytes, latency)
-
-    def average(
-        self, exchange: Callable[[Tensor], list[Tensor]], row: Row, x: Tensor, compressor: Compressor, seed: int
-    ) -> CompressedResult:
-        """Return the average of the compressed vectors of this rank and its in-neighbors.
-
-        Args:
-            exchange: sends a payload to the neighbors of `row` and returns theirs, as `receive` does.
-            row: weights of this rank.
-            x: contiguous vector in main memory; stays as it is.
-            compressor: C.
-            seed: the same on all ranks for this round and vector.
-        """
-        payload = compressor.encode(x, seed)
-        own = compressor.decode(payload, torch.empty_like(x), seed)
-        # A rank averages its own vector as the neighbors decode it: what is left out is left out everywhere.
-        average = own.to(accumulation_dtype(x.dtype)) * row.self_weight
-        decoded = torch.empty_like(x)
-        payloads = exchange(payload)
-        for weight, received in zip(row.source_weights.tolist(), payloads, strict=True):
-            average.add_(compressor.decode(received, decoded, seed).to(average.dtype), alpha=weight)
-        return CompressedResult(payload, own, average)
-
-    def receive(self, graph: Neighbors, row: Row, payload: Tensor) -> list[Tensor]:
-        """Return the payload of every in-neighbor."""
+    def receive(self, graph: Neighbors, payload: Tensor) -> list[Tensor]:
+        """Send bytes in main memory to the out-neighbors, and return those of every in-neighbor."""
         chunks = split(payload, self.chunk_bytes)
-        payloads = list(torch.empty(len(row.sources), len(payload), dtype=torch.uint8, device="cpu"))
+        payloads = list(torch.empty(graph.degrees[0], len(payload), dtype=torch.uint8, device="cpu"))
         for index, received in enumerate(self._backend.stream(graph, chunks, torch.uint8)):
             for whole, part in zip(payloads, received, strict=True):
                 whole[index * self.chunk_bytes :][: len(part)] = part
         return payloads
+
+
+def compressed_average(
+    exchange: Callable[[Tensor], list[Tensor]], row: Row, x: Tensor, compressor: Compressor, seed: int
+) -> tuple[int, Tensor, Tensor]:
+    """Return the number of bytes of C(x), C(x) itself, and `sum_j W[i, j] C(x_j)` in float32 or better.
+
+    Args:
+        exchange: sends a payload to the neighbors of `row` and returns theirs.
+        row: weights of this rank.
+        x: contiguous vector in main memory; stays as it is.
+        compressor: C.
+        seed: the same on all ranks for this round and vector.
+    """
+    payload = compressor.encode(x, seed)
+    own = compressor.decode(payload, torch.empty_like(x), seed)
+    # A rank averages its own vector as the neighbors decode it: what is left out is left out everywhere.
+    average = own.to(accumulation_dtype(x.dtype)) * row.self_weight
+    decoded = torch.empty_like(x)
+    for weight, received in zip(row.source_weights.tolist(), exchange(payload), strict=True):
+        average.add_(compressor.decode(received, decoded, seed).to(average.dtype), alpha=weight)
+    return len(payload), own, average

@@ -16,6 +16,7 @@ from hvd_gossip.cli import doctor
 from hvd_gossip.comm.mixers import allreduce
 from hvd_gossip.comm.transport import batches, horovod, staging
 from hvd_gossip.dbench import runs
+from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.train import run, setup
 from hvd_gossip.train.backends.mpi import MPIBackend
@@ -330,6 +331,8 @@ def test_the_weights_that_cudnn_has_packed_stay_in_their_storage(here, gpu, meth
 def test_the_trainer_gives_the_records_of_cpus(here, cuda, folder, monkeypatch, entry):
     # The time of a transfer would otherwise count or not, depending on when the second thread runs.
     monkeypatch.setattr(Rounds, "can_overlap", False)
+    if entry == "allreduce":
+        monkeypatch.setattr(WatchedGradients, "_take", lambda *_: pytest.fail("a step has checked for edits"))
 
     def trained(device, **options):
         data = DataConfig(fraction=0.05, batch_size=8)
@@ -345,8 +348,6 @@ def test_the_trainer_gives_the_records_of_cpus(here, cuda, folder, monkeypatch, 
     assert not [line for line in cuda.waits if line.startswith("train/backends/shards.py")]
     if entry == "allreduce":
         assert runs.read(folder / "cuda").label == "allreduce (nccl)"
-        # No step checks the gradients for edits.
-        assert not [line for line in cuda.waits if line.startswith("compression/fingerprints.py")]
     assert len(records) == 2
     if entry != "adpsgd":
         expected = trained("cpu", allreduce_backend="mpi")

@@ -38,7 +38,7 @@ def join(device: int = -1) -> int:
     averages, and `barrier` does not wait for it. Other collective operations need all ranks and raise an error.
 
     Args:
-        device: Accepted for compatibility with Horovod. The zeros are always created in main memory.
+        device: Accepted for compatibility with Horovod. The device follows from the optimizers' parameters.
 
     Returns:
         The rank that joined last. With a synchronous algorithm, a rank that has taken more steps counts as later.

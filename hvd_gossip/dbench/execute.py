@@ -90,11 +90,12 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
                 progress("trying learning rates" if specs[0].is_tuning else "training with the best learning rates")
             seen.update((spec.folder, spec.is_tuning) for spec in specs)
             failed += run_all(experiment, specs, progress)
-        for (name, n), found in tuning.searches(experiment).items():
+        searches = tuning.searches(experiment)
+        for (name, n), found in searches.items():
             if experiment.tune_only and found.scores:
                 progress(tuning.describe(name, n, found))
-            if note := tuning.edge_note(name, n, found.scores):
-                progress(note)
+        for note in tuning.edge_notes({key: found.scores for key, found in searches.items()}):
+            progress(note)
         try:
             check_code(experiment, run_specs(experiment))
         except ValueError as error:

@@ -3,37 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, TypeAlias
+
+from hvd_gossip.comm.runtime.world import World
 
 __all__ = ["ProcessGroup", "SingleProcess", "from_first"]
 
 
-class ProcessGroup(Protocol):
-    """What a run needs of its processes; `hvd_gossip.comm.runtime.world.World` is one.
-
-    Attributes:
-        rank: this process, from 0.
-        size: the number of processes.
-        local_size: the number of processes on this node.
-    """
-
-    rank: int
-    size: int
-    local_size: int
-
-    def allgather(self, value: Any) -> list[Any]: ...
-    def gather(self, value: Any, root: int = 0) -> list[Any] | None: ...
-    def bcast(self, value: Any, root: int = 0) -> Any: ...
-    def run_collectively(self, action: Callable[[], Any]) -> Any: ...
-    def warn_on_rank_0(self, action: Callable[[], Any]) -> Any: ...
-    def maxima_of_last(self, values: Sequence[int]) -> list[int]: ...
-    def allreduce_sum(self, numbers: Sequence[int], purpose: str) -> list[int]: ...
-    def raise_collectively(self, error: str | None) -> None: ...
-    def barrier(self) -> None: ...
-
-
 class SingleProcess:
-    """A group of one process, without MPI."""
+    """What a run needs of a `World`, for one process and without MPI."""
 
     rank, size = 0, 1
     local_size = 1
@@ -71,6 +49,9 @@ class SingleProcess:
 
     def barrier(self) -> None:
         """Do nothing: there is nobody to wait for."""
+
+
+ProcessGroup: TypeAlias = World | SingleProcess
 
 
 def from_first(group: ProcessGroup, action: Callable[[], Any]) -> Any:

@@ -79,19 +79,17 @@ class Setup(NamedTuple):
 
     def scaling_neighbors(self, steps_per_epoch: int) -> Callable[[int], float] | None:
         """Return the function from a step to the neighbors that the learning rate follows, if it follows any."""
-        assert self.config.n is not None
+        n = self.config.n
+        assert n is not None
         if self.config.lr.scaling == "effective":
-            count = count_neighbors(self.algorithm, self.schedule, self.config.n)
+            count = count_neighbors(self.algorithm, self.schedule, n)
             return lambda step: count(step, step // steps_per_epoch)
-        if self.config.lr.scaling == "neighbors" and self.has_graph:
-            return partial(self.neighborhood_size, steps_per_epoch=steps_per_epoch)
-        return None
 
-    def neighborhood_size(self, step: int, steps_per_epoch: int) -> int:
-        """Return the largest number of replicas that one average includes in a step, counting whole groups."""
-        assert self.config.n is not None
-        graph = self.schedule(self.algorithm.round_of(step), step // steps_per_epoch)
-        return (graph.degree + 1) * self.config.n // graph.n
+        def largest_average(step: int) -> int:
+            graph = self.schedule(self.algorithm.round_of(step), step // steps_per_epoch)
+            return (graph.degree + 1) * n // graph.n
+
+        return largest_average if self.config.lr.scaling == "neighbors" and self.has_graph else None
 
 
 def build(

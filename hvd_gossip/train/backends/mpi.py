@@ -232,13 +232,9 @@ class MPIBackend(Backend):
         self._take_over()
         if self._shards.taken >= self._epoch_steps:
             return False
-        self._load_batch()
-        return True
-
-    def _load_batch(self) -> None:
-        """Load the next batch, if this replica has one left."""
         self.optimizer.zero_grad()
         self._batch = self._next_batch()
+        return True
 
     def _next_batch(self) -> Batch | None:
         [batch] = self._shards.load()

@@ -76,7 +76,8 @@ class AsynchronousMPIBackend(MPIBackend):
 
     def load_batches(self) -> bool:
         """Load the next batch, and return whether there was one."""
-        self._load_batch()
+        self.optimizer.zero_grad()
+        self._batch = self._next_batch()
         if self._is_global and not self._is_dynamic:
             self._take(self._epoch)
         has_batch = self._batch is not None

@@ -45,14 +45,10 @@ class BalancedMPIBackend(MPIBackend):
 
     def _next_batch(self) -> Batch | None:
         with self._shards.waiting():
-            batch = self._next_share()
+            batch = raise_if_error(next(self._batches))
+            self._shards.taken += 1
+            self._weight = self._balanced.weight
             return self._shards.prepare(batch, 0, self._epoch, self._shards.taken)
-
-    def _next_share(self) -> Batch:
-        batch = raise_if_error(next(self._batches))
-        self._shards.taken += 1
-        self._weight = self._balanced.weight
-        return batch
 
     def details(self) -> dict[str, object]:
         """Also return the batch size of each rank at the end of the epoch."""

@@ -260,9 +260,10 @@ class Checkpoints:
 
     def _write(self, path: Path, state: Mapping[str, Any]) -> str:
         """Write this process's file, and return its digest."""
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with replace(path) as file:
-            torch.save(state, file)
+        with explained_errors():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with replace(path) as file:
+                torch.save(state, file)
         return file.digest()
 
     def finish(self) -> None:
@@ -275,7 +276,7 @@ class Checkpoints:
             return
         begin = time.perf_counter()
         (position, future, size), self._pending = self._pending, None
-        digests = self.group.gather(self.group.run_collectively(lambda: written(future)), root=0)
+        digests = self.group.gather(self.group.run_collectively(future.result), root=0)
         if self.group.size == size:
             self.group.run_collectively(lambda: self._complete(position, digests) if digests else None)
             link.count_commit()
@@ -345,16 +346,6 @@ def copy_state(state: Any) -> Any:
     if isinstance(state, Mapping):
         return {name: copy_state(value) for name, value in state.items()}
     return type(state)(map(copy_state, state)) if isinstance(state, list | tuple) else state
-
-
-def written(future: Future[str]) -> str:
-    """Return the digest of a file once it is written.
-
-    Raises:
-        ValueError: it could not be written.
-    """
-    with explained_errors():
-        return future.result()
 
 
 @contextlib.contextmanager

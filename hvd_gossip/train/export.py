@@ -28,7 +28,7 @@ from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints
 from hvd_gossip.train.records.data_record import check_same_data, edited_files
 from hvd_gossip.train.records.entries import merged_entries
-from hvd_gossip.train.records.merged import MERGED, describe_score, is_current, portable_state, read_score, write_merged
+from hvd_gossip.train.records.merged import MERGED, describe_score, is_current, portable_state, write_merged
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.model_state import Snapshot, apply
 from hvd_gossip.utils.saved_state import decode_changes
@@ -94,7 +94,7 @@ def copy_kept_model(run: Path, out: Path | None) -> Path:
     if out is None or out.resolve() == kept.resolve():
         print(printable(f"model: {kept}"))
         return kept
-    print(printable(f"{write_merged(out, kept, read_score(kept))} (a copy of {kept})"))
+    print(printable(f"{write_merged(out, kept, {})} (a copy of {kept})"))
     return out
 
 

@@ -148,7 +148,8 @@ def test_export_renames_only_its_own_files(kept):
         main(["export", "run", "--out", f"{name}.pt"])
     assert Path("model.json").read_text() == '{"layers": 3}'
     found = {path.name for path in Path().glob("*o*.*")}
-    assert found == {"model.json", "model.pt", "model.1.pt", "other.pt", "other.json", "other.1.pt", "other.1.json"}
+    scores = {"other.json", "other.1.json"} if kept else set()
+    assert found == {"model.json", "model.pt", "model.1.pt", "other.pt", "other.1.pt", *scores}
     torch.testing.assert_close(torch.load("model.pt"), torch.load("run/merged.pt"))
 
 

@@ -19,7 +19,7 @@ from hvd_gossip.train.records.entries import describe_others, loss_name
 from hvd_gossip.train.records.log import describe_sample, finite
 from hvd_gossip.utils.files import replace, write
 
-__all__ = ["MERGED", "describe_score", "is_current", "portable_state", "read_score", "write_merged"]
+__all__ = ["MERGED", "describe_score", "is_current", "portable_state", "write_merged"]
 
 MERGED = "merged.pt"
 
@@ -57,7 +57,7 @@ def is_current(path: Path, epoch: int) -> bool:
 
 
 def write_merged(path: Path, model: Mapping[str, Any] | Path, record: Mapping[str, Any]) -> str:
-    """Write a `state_dict` or copy its file, with its record beside it. Return the line that says where all went.
+    """Write a `state_dict` or copy its file, with any record beside it. Return the line that says where all went.
 
     An older model and its record are renamed. A JSON file of that name that is no such record stays as it is.
     """
@@ -78,7 +78,7 @@ def write_merged(path: Path, model: Mapping[str, Any] | Path, record: Mapping[st
         file.flush()
         for old, new in renamed.items():
             old.rename(new)
-    if is_foreign:
+    if record and is_foreign:
         notes += f"; its score is not saved, because {score.name} holds something else"
     elif record:
         write(score, (json.dumps(finite(dict(record)), indent=1) + "\n").encode())

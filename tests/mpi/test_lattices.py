@@ -17,7 +17,7 @@ from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import batches, binding, mpi_backend, shared_average
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
-from hvd_gossip.graphs import FunctionSchedule, StaticSchedule, complete, ring, schedule
+from hvd_gossip.graphs import FunctionSchedule, StaticSchedule, complete, ring, schedule, star
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.cayley import Circulant
 from hvd_gossip.graphs.weights import reweight
@@ -263,8 +263,10 @@ def test_a_rank_that_has_joined_still_owns_its_slice(here, monkeypatch, transpor
 
 
 @pytest.mark.parametrize("overlaps", [False, True])
-def test_blocks_connect_by_nccl_while_a_rank_has_joined(here, monkeypatch, overlaps):
-    graph = f"ada:k0={here.size - 1},by=round,over=3"
+def test_blocks_connect_and_close_by_nccl_while_a_rank_has_joined(here, monkeypatch, overlaps):
+    pretend_nodes(monkeypatch, range(here.size))
+    graphs = [complete(here.size), ring(here.size), ring(here.size), star(here.size)]
+    graph = FunctionSchedule("thinning", here.size, lambda round, epoch: graphs[round % len(graphs)])
 
     def train_unevenly(model, transport):
         plain = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -286,5 +288,6 @@ def test_blocks_connect_by_nccl_while_a_rank_has_joined(here, monkeypatch, overl
     streams = Streams(monkeypatch)
     with strict_groups(worlds.current(), monkeypatch, streams) as groups, streams.late(own=False, others=True):
         result = train_unevenly(on_gpu, "nccl")
-    assert groups[0].collectives
+    assert groups[0].operations
+    assert not groups[0].subgroups
     torch.testing.assert_close(result, expected)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -52,7 +51,7 @@ REQUIRED_OPTIONS = {
 """Options that a comparison needs, with their types."""
 MAX_NAMED = 4
 MAX_COUNT = 10**18
-"""The limit on steps, bytes and seconds in a record."""
+"""The limit on the integers, bytes and seconds in a record."""
 COUNTS = ("step", "bytes_per_step", "seconds")
 OPTIONAL_COUNTS = (
     "steps_taken", "inter_node_bytes_per_step", "neighbors_per_step", "modelled_seconds", "compute_seconds_per_step",
@@ -404,21 +403,29 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
     """Check that a record has the entries that a comparison needs; those that divergence makes null may be null."""
     # A task's metric may have the name of an optional entry.
     counts = (*COUNTS, *(name for name in OPTIONAL_COUNTS if record.get(name) is not None and name != metric))
-    wrong = [name for name in counts if not is_number(record.get(name), 0, MAX_COUNT)]
+    wrong = [name for name in counts if not is_count(record.get(name))]
     # The replicas are evaluated all together, or not at all.
     has_replicas = any(metric + end in record for end in ("_mean", "_worst", "_replicas"))
     suffixes = ("", "_mean", "_worst") if has_replicas else ("",) if evaluated else ()
     for name in ("train_loss", "consensus_distance", *(metric + suffix for suffix in suffixes)):
-        if name not in record or not (record[name] is None or is_number(record[name])):
+        if name not in record or not isinstance(record[name], int | float | None):
             wrong.append(name)
     if has_replicas and not isinstance(record.get(f"{metric}_replicas"), list):
         wrong.append(f"{metric}_replicas")
+    wrong += [name for name, value in record.items() if name not in wrong and has_huge_integer(value)]
     if wrong:
         raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or out of range")
 
 
-def is_number(value: object, lowest: float = -sys.float_info.max, highest: float = sys.float_info.max) -> bool:
-    return isinstance(value, int | float) and lowest <= value <= highest
+def is_count(value: object) -> bool:
+    return isinstance(value, int | float) and 0 <= value <= MAX_COUNT
+
+
+def has_huge_integer(value: object) -> bool:
+    """Return whether an entry of a record holds an integer that may not fit into an array."""
+    if isinstance(value, dict | list):
+        return any(map(has_huge_integer, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, int) and abs(value) > MAX_COUNT
 
 
 def experiment_name(run: Run) -> str | None:

@@ -121,6 +121,7 @@ def test_a_plot_that_cannot_be_written_is_refused(tmp_path: Path, name: str) -> 
         {"neighbors_per_step": "many"},
         {"accuracy": 10**400},
         {"train_loss": [1]},
+        {"dispersion": {"gini": 10**400}},
         {"accuracy_replicas": 3},
     ],
     ids=lambda wrong: next(iter(wrong)),

@@ -56,6 +56,17 @@ def test_ranks_and_the_simulator_record_the_same_bytes_between_nodes(commands, t
     assert found == pytest.approx(expected, rel=0.02)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.skipif(bool(nodes.why_not()), reason=str(nodes.why_not()))
+@pytest.mark.parametrize("method", ["--algorithm=adpsgd", "--fit_to_link=true", "--algorithm=choco"])
+def test_all_bytes_leave_a_host_with_one_rank(train, tmp_path, method):
+    with nodes.hosts(2, 1) as (settings, _):
+        train(2, *SMALL, "--epochs=1", "--graph=ring", method, "--run", tmp_path, **settings).check()
+    [record] = records(tmp_path)
+    # One is the mean of the ranks, and the other their maximum.
+    assert 0 < record["bytes_per_step"] / 2 < record["inter_node_bytes_per_step"] <= record["bytes_per_step"]
+
+
 @pytest.mark.parametrize("death", [[], ["--failures=1@1"]], ids=["in the merge", "in the last epoch"])
 def test_the_statistics_of_the_merged_model_include_the_shard_of_a_dead_rank(python, tmp_path, monkeypatch, death):
     monkeypatch.chdir(tmp_path)

@@ -161,8 +161,3 @@ def current_specs(experiment: Experiment) -> list[RunSpec]:
     """Return the runs that are known by now: those that try rates, and then those with the best ones."""
     tuning = [spec for found in searches(experiment).values() for spec in found.specs]
     return tuning + [spec for spec in run_specs(experiment, best_learning_rates(experiment)) if not spec.is_tuning]
-
-
-def edge_note(name: str, n: int, scores: Mapping[float, float]) -> str | None:
-    """Return `edge_notes` for one scale."""
-    return next(iter(edge_notes({(name, n): scores})), None)

@@ -21,6 +21,8 @@ NEGATED = 0x9E3779B97F4A7C15
 
 def upgrade_anchor(state: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the state of few-bit averages in today's format, except that a delayed average is unpacked."""
+    # The residuals belong to the slices of the release that has stored them.
+    state = {"has_long_slices": False, "aligned_blocks": 8, **state}
     if state.get("format") == 2 and (old := state["delayed"]):
         # A state of format 1 had no sizes until release 0.4 took a step with it.
         state = {**state, "sizes": state["sizes"] or unknown_sizes(state)}

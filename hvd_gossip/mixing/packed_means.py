@@ -67,9 +67,12 @@ class Packed(ABC):
     Attributes:
         memory: the vectors, of which a transport has to `fill` each piece before it reads that.
         allows_long_slices: False if the leftovers of a loaded state belong to sums of one chunk each.
+        aligned_blocks: NCCL's slices have a multiple of this many blocks. It copies byte by byte unless a slice begins
+            at a multiple of 16 bytes, but the leftovers of a loaded state may belong to other slices.
     """
 
     allows_long_slices = True
+    aligned_blocks = 16
 
     def __init__(
         self, vectors: Sequence[Tensor], block_bytes: int, description: str, nodes: Nodes, is_equal_on_node: bool

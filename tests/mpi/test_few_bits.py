@@ -311,6 +311,21 @@ def test_the_leftovers_of_short_slices_are_kept(monkeypatch):
 
 
 @SEVERAL
+def test_the_leftovers_of_unaligned_slices_are_kept(monkeypatch):
+    """Release 0.6 gave NCCL slices with a multiple of 8 blocks."""
+    monkeypatch.setattr(packed_transport, "unit_blocks", lambda backend, packed: packed.aligned_blocks)
+    with monkeypatch.context() as patch:
+        patch.setattr(packed_means.Packed, "aligned_blocks", 8)
+        script = Script(algorithm=FEW_BITS)
+        script.train(range(5))
+        saved = script.save()
+        expected = script.train(range(5, 9))
+    del saved[1]["hvd_gossip"]["feedback"]["anchor"]["aligned_blocks"]
+    script.load(saved)
+    assert torch.equal(script.train(range(5, 9)), expected)
+
+
+@SEVERAL
 def test_anchors_that_differ_change_the_checksum_of_a_rank():
     script = Script(algorithm=FEW_BITS)
     script.train(range(5))

@@ -169,6 +169,7 @@ class AnchoredAverages(Averages):
         self.sizes: list[Tensor] = []
         self.leftovers: Leftovers = {}
         self._has_long_slices = True
+        self._aligned_blocks = PackedDifferences.aligned_blocks
         self._corrections: Corrections | None = None
         self._lengths: dict[int, int] = {}
         self._wants_exact = False
@@ -255,6 +256,7 @@ class AnchoredAverages(Averages):
         own = [few_bits.new_packed(as_matrix(x[0]).shape[0], sizes, plan.bits).squeeze(0) for sizes in self.sizes]
         packed = PackedDifferences(own, plan.bits, self.sizes, self._nodes, self.leftovers)
         packed.allows_long_slices = self._has_long_slices
+        packed.aligned_blocks = self._aligned_blocks
         packed.pack_from([partial(few_bits.pack, source, plan.bits) for source in self._sources(x, own, self.spans)])
         has_jumped = self._jumps.has_jumped
         # Reading the flags would wait for a GPU.
@@ -282,6 +284,7 @@ class AnchoredAverages(Averages):
         self.restarts += 1
         self.leftovers = {}
         self._has_long_slices = True
+        self._aligned_blocks = PackedDifferences.aligned_blocks
         self._jumps.forgive()
 
     def _sources(self, x: Buffers, own: Buffers, all_spans: list[list[int]]) -> list[Source]:
@@ -324,6 +327,7 @@ class AnchoredAverages(Averages):
             "restarts": self.restarts,
             "leftovers": [[list(key), values.clone()] for key, values in self.leftovers.items()],
             "has_long_slices": self._has_long_slices,
+            "aligned_blocks": self._aligned_blocks,
             "delayed": delayed,
             "wants_exact": self._wants_exact,
         }
@@ -338,7 +342,8 @@ class AnchoredAverages(Averages):
         self.sizes = copies(anchor["sizes"])
         self.restarts = anchor["restarts"]
         self.leftovers = {tuple(key): values.clone() for key, values in anchor["leftovers"]}
-        self._has_long_slices = anchor.get("has_long_slices", False)
+        self._has_long_slices = anchor["has_long_slices"]
+        self._aligned_blocks = anchor["aligned_blocks"]
         if delayed := anchor["delayed"]:
             own, mean = delayed["own"], delayed["mean"]
             if delayed["bits"] is None:

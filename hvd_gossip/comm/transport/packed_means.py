@@ -31,8 +31,6 @@ SLICE_BLOCK_BYTES = 34
 """Slices have as many blocks as fit their size with about 4 bits. Their leftovers then fit any number of bits."""
 LONG_SLICE_BYTES = 900_000
 """Over TCP, where MPI sends short chunks. Python's time per piece then hardly counts."""
-ALIGNED_BLOCKS = 16
-"""A block has an odd number of bytes, and NCCL copies byte by byte unless a slice begins at a multiple of 16."""
 
 
 class Team(NamedTuple):
@@ -108,7 +106,7 @@ class StageMean(WireFormat):
     def encode(self, values: Tensor) -> Tensor:
         """Return the bytes where the backend can read them, with the same number of blocks for each owner."""
         self._packed.fill(values)
-        unit = self._team.group.owners * unit_blocks(self._backend) * self._packed.block_bytes
+        unit = self._team.group.owners * unit_blocks(self._backend, self._packed) * self._packed.block_bytes
         values = values.cpu() if self._backend.needs_staging else values
         padding = -values.shape[0] % unit
         return F.pad(values, (0, padding)) if padding else values
@@ -136,8 +134,8 @@ class StageMean(WireFormat):
             out.copy_(result[: out.shape[0]])
 
 
-def unit_blocks(backend: Backend) -> int:
-    return ALIGNED_BLOCKS if backend.is_nccl else 1
+def unit_blocks(backend: Backend, packed: Packed) -> int:
+    return packed.aligned_blocks if backend.is_nccl else 1
 
 
 def cut_pieces(
@@ -146,7 +144,7 @@ def cut_pieces(
     """Yield the pieces of vectors with these places. The key of each piece has one more number."""
     is_long = packed.allows_long_slices and backend.is_mpi and backend.chunk_bytes == EAGER_BYTES
     slice_bytes = LONG_SLICE_BYTES if is_long else backend.chunk_bytes
-    unit = unit_blocks(backend)
+    unit = unit_blocks(backend, packed)
     blocks = teams[0].group.owners * max(1, slice_bytes // SLICE_BLOCK_BYTES // unit) * unit
     numbers = count()
     for vector, result, (index, first_block, key) in zip(x, out, places, strict=True):

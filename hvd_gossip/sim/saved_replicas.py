@@ -7,10 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
-from hvd_gossip.migrations.states import stack_optimizer_states
 from hvd_gossip.mixing.layout import Slot
 
-__all__ = ["saved_replicas", "stack_optimizer_states", "stacked_view"]
+__all__ = ["saved_replicas", "stacked_view"]
 
 
 def saved_replicas(saved: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

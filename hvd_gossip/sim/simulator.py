@@ -26,7 +26,7 @@ from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
-from hvd_gossip.migrations.states import upgrade_counters
+from hvd_gossip.migrations.states import stack_optimizer_states, upgrade_counters
 from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, compression_dtype
@@ -34,7 +34,6 @@ from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
-from hvd_gossip.sim.saved_replicas import stack_optimizer_states
 from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.logs import get_logger

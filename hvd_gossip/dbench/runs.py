@@ -403,7 +403,7 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
     """Check that a record has the entries that a comparison needs; those that divergence makes null may be null."""
     # A task's metric may have the name of an optional entry.
     counts = (*COUNTS, *(name for name in OPTIONAL_COUNTS if record.get(name) is not None and name != metric))
-    wrong = [name for name in counts if not is_count(record.get(name))]
+    wrong = [name for name in counts if not is_count(record.get(name), name)]
     # The replicas are evaluated all together, or not at all.
     has_replicas = any(metric + end in record for end in ("_mean", "_worst", "_replicas"))
     suffixes = ("", "_mean", "_worst") if has_replicas else ("",) if evaluated else ()
@@ -417,8 +417,10 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
         raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or out of range")
 
 
-def is_count(value: object) -> bool:
-    return isinstance(value, int | float) and 0 <= value <= MAX_COUNT
+def is_count(value: object, name: str) -> bool:
+    # This time is a difference between the clocks of the host and of a GPU.
+    lowest = -MAX_COUNT if name == "compute_seconds_per_step" else 0
+    return isinstance(value, int | float) and lowest <= value <= MAX_COUNT
 
 
 def has_huge_integer(value: object) -> bool:

@@ -237,7 +237,7 @@ def cost_entries(group: ProcessGroup, current: EpochState, samples: int, nodes: 
         "seconds": max(times),
         "samples": samples,
         "data_seconds": max(loading),
-        "compute_seconds_per_step": (sum(times) - sum(waits)) / len(times) / steps,
+        "compute_seconds_per_step": max(0.0, sum(times) - sum(waits)) / len(times) / steps,
         "communication_seconds_per_step": sum(waits) / len(waits) / steps,
         "communication_seconds": waits,
     }

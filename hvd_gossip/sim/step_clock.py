@@ -36,6 +36,9 @@ from hvd_gossip.sim.compute_times import ComputeTimes
 
 __all__ = ["StepClock"]
 
+WAIT_DIGITS = 12
+"""Shorter waits are rounding errors."""
+
 
 class StepClock:
     """The modelled time of n replicas that take their steps together.
@@ -138,7 +141,7 @@ class StepClock:
         pace.compute_seconds += compute
         # As on ranks, only the part of a mean that holds up the step counts.
         pace.exchange_seconds += exposed if self._during_backward else self._exchange_seconds
-        pace.wait_seconds += np.maximum(self.times - computed - exposed, 0)
+        pace.wait_seconds += np.maximum(self.times - computed - exposed, 0).round(WAIT_DIGITS)
 
     @contextmanager
     def in_background(self) -> Iterator[None]:

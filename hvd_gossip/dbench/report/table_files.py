@@ -20,7 +20,7 @@ GREEK = {
     letter: unicodedata.name(letter).split()[-1].lower().replace("lamda", "lambda")
     for letter in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΥΦΨΩ"
 }
-LATEX_ESCAPES = {
+LATEX_ESCAPES: dict[str, str | int | None] = {
     **{sign: f"\\{sign}" for sign in "&%$#_{}"},
     **{letter: f"$\\{name.title() if letter.isupper() else name}$" for letter, name in GREEK.items()},
     "\\": r"\textbackslash{}",

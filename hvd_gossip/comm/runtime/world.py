@@ -75,7 +75,7 @@ class World(CollectiveChecks):
         self.covers_all = bool(MPI.Comm.Compare(user, job.comm()) in (MPI.IDENT, MPI.CONGRUENT))
         if self.covers_all:
             launcher.check_size(user.Get_size(), MPI.Get_library_version().splitlines()[0])
-        self._cleanups: list[Callable[[], None]] = []
+        self._cleanups: list[Callable[[], object]] = []
         self._names, self.is_freed = 0, False
         super().__init__(user.Dup(), name)
         self.recovery = Recovery(self) if on_failure != "abort" and self.size > 1 else None
@@ -137,7 +137,7 @@ class World(CollectiveChecks):
         self._names += 1
         return f"{kind} {self._names} of {self.name}"
 
-    def register_cleanup(self, free: Callable[[], None]) -> None:
+    def register_cleanup(self, free: Callable[[], object]) -> None:
         """Let `free` call this function, the last one registered first."""
         self._cleanups.append(free)
 
@@ -207,7 +207,7 @@ class Resources:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self._cleanups: list[Callable[[], None]] = []
+        self._cleanups: list[Callable[[], object]] = []
         self._reported: set[str] = set()
         self._reporters: list[stall.StallReporter] = []
         world.register_cleanup(self._free)

@@ -196,11 +196,13 @@ def report(arguments: Any) -> None:
     if not any(Path(folder).exists() for folder in arguments.runs):
         # The imports below take seconds.
         raise ValueError(f"there is no folder {' or '.join(arguments.runs)}. Check the path and the working directory.")
-    with status("reading the runs"), large_imports():
-        from hvd_gossip.dbench import compare, modelled_time, runs
-        from hvd_gossip.dbench.report import groups, page, terminal
-        from hvd_gossip.train import extension
-        from hvd_gossip.utils.tables import print_table
+    with status("reading the runs"):
+        # Modeling the times imports Triton, which would make the exit search all frozen objects.
+        with large_imports():
+            from hvd_gossip.dbench import compare, modelled_time, runs
+            from hvd_gossip.dbench.report import groups, page, terminal
+            from hvd_gossip.train import extension
+            from hvd_gossip.utils.tables import print_table
 
         extension.load(arguments.extension)
         found, missing = runs.read_all([Path(folder) for folder in arguments.runs])

@@ -165,7 +165,7 @@ def assumptions(arguments: Any) -> str:
         if compute
         else "no computation at all" + " (assumed, so nothing overlaps; pass --compute or --runs)" * (compute is None),
         f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",
-        "allreduce after the backward pass, but that of DDP during it",
+        "allreduce during the backward pass",
         describe_links(arguments.ranks_per_node or 1, arguments.link),
         f"few-bit kernels at {arguments.memory_bandwidth / 1e9:,.0f} GB/s"
         + " (assumed: half of an A100's peak)" * (arguments.memory_bandwidth == MEMORY_BANDWIDTH),

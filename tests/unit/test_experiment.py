@@ -364,7 +364,7 @@ def test_ada_without_options_thins_out_within_equal_bytes(tmp_path):
 
 
 def test_equal_time_is_epochs_by_the_time_of_a_step(tmp_path):
-    """A model takes 1 s on a link, a step 1 s and on one replica 3: 3 + 2, 3, 3 + 0.5, 3 + 0.9 * 1.5/4, 1.2."""
+    """A model takes 1 s on a link, a step 1 s and on one replica 3: 3 + 2, 3, 3 + 0.5, 3, 1.2."""
     clock = {
         "parameters": 1e9,
         "link": "inter_node:bandwidth=4e9",
@@ -380,7 +380,7 @@ def test_equal_time_is_epochs_by_the_time_of_a_step(tmp_path):
     }
     options = {"options": {"epochs": 18, "clock": clock}, "scales": [4], "seeds": [1], "equal_time": True}
     specs = run_specs(experiment_file.read(written(tmp_path, implementations=implementations, **options)))
-    assert [spec.config().epochs for spec in specs] == [18, 30, 26, 27, pytest.approx(75, abs=2)]
+    assert [spec.config().epochs for spec in specs] == [18, 30, 26, 30, pytest.approx(75, abs=2)]
 
 
 def begin(tmp_path, **changes):

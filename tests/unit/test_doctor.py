@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from hvd_gossip.bench.links import link_options
@@ -203,9 +204,9 @@ def test_each_problem_has_one_sentence_with_its_cure(changes: dict[str, object],
         ("MPICH Version: 5.0.2", "1", "libmpi.so.12", False),
     ],
 )
-def test_crays_mpi_is_not_started_where_it_would_abort(monkeypatch, tmp_path, version, enabled, library, aborts):
-    (tmp_path / "maps").write_text(f"7f00-7f01 r-xp 0 0:0 1 /opt/cray/pe/lib64/{library}\n")
-    monkeypatch.setattr(doctor.MPI, "LOADED", tmp_path / "maps")
+def test_crays_mpi_is_not_started_where_it_would_abort(monkeypatch, version, enabled, library, aborts):
+    loaded = [SimpleNamespace(path=f"/opt/cray/pe/lib64/{library}")]
+    monkeypatch.setattr(psutil.Process, "memory_maps", lambda _: loaded)
     monkeypatch.setenv("MPICH_GPU_SUPPORT_ENABLED", enabled)
     assert ("GTL library is not linked" in (doctor.MPI.gpu_library_problem(version) or "")) == aborts
 

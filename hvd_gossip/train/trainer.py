@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import signal
 import sys
 import time
@@ -312,9 +311,9 @@ class Trainer:
             self._checkpoints.save(self._position(epoch), self._saved_state())
 
     def _position(self, epoch: int) -> Position:
-        # The mean grows as long as any replica takes steps.
-        steps = self.group.allgather(self.state.current.step)
-        return Position(epoch, math.ceil(sum(steps) / len(steps)))
+        position = Position(epoch, max(self.group.allgather(self.state.current.step)))
+        # The fastest replica may have finished its steps, or died, while the others go on.
+        return position if self.backend.has_common_steps else self._checkpoints.after_newest(position)
 
     def _stop(self, epoch: int) -> NoReturn:
         """Save a checkpoint and exit. If the epoch has no steps left, the resumed run begins with its evaluation."""

@@ -179,3 +179,12 @@ def test_a_huge_line_of_records_is_refused(monkeypatch):
     Path("metrics.jsonl").write_text(json.dumps({"epoch": 1, "values": [0] * 100}))
     with pytest.raises(ValueError, match="line 1 is longer than the limit of 100 characters"):
         log.read(Path("metrics.jsonl"))
+
+
+def test_a_later_checkpoint_of_asynchronous_replicas_outranks_the_newest(tmp_path):
+    checkpoints = checkpoint.Checkpoints(SingleProcess(), tmp_path, {})
+    assert checkpoints.after_newest(checkpoint.Position(1, 7)) == (1, 7)
+    checkpoints.save(checkpoint.Position(1, 10), {})
+    asked = [(1, 7), (1, 10), (1, 12), (2, 3)]
+    found = [checkpoints.after_newest(checkpoint.Position(*position)) for position in asked]
+    assert found == [(1, 11), (1, 11), (1, 12), (2, 3)]

@@ -216,6 +216,12 @@ class Checkpoints:
         self._last_turn = now
         return True
 
+    def after_newest(self, position: Position) -> Position:
+        """Return a position, or the one after the newest checkpoint if that would replace a checkpoint taken there."""
+        found = self.group.bcast(complete_checkpoints(self.folder)[-1:] if self.group.rank == 0 else None, root=0)
+        steps = [newest.step + 1 for newest, _ in found if newest.epoch == position.epoch]
+        return Position(position.epoch, max([position.step, *steps]))
+
     def save(self, position: Position, state: Mapping[str, Any]) -> None:
         """Save the state on every process; a checkpoint that is complete is left as it is."""
         self.write(position, state)

@@ -42,6 +42,13 @@ def test_curves_and_dispersion_are_there_before_the_run_is_over(tmp_path: Path) 
     assert "accuracy/worst replica" in found.Tags()["scalars"]
 
 
+def test_a_histogram_takes_values_that_differ_only_by_rounding(tmp_path: Path) -> None:
+    events = Events(tmp_path, 0, 0, {}, ACCURACY)
+    events.epoch(record(1, asynchrony={"seconds": [0.1 + 0.2, 0.3, 0.3], "steps": [0, 0, 0]}))
+    histograms = [seen(tmp_path).Histograms(f"pace of replicas/{name}")[0] for name in ("seconds", "steps")]
+    assert [sum(found.histogram_value.bucket) for found in histograms] == [3, 3]
+
+
 def test_hyper_parameters_stand_beside_the_metric(tmp_path: Path) -> None:
     events = Events(tmp_path, 0, 0, {"graph": "ring", "n": 4, "overlap": False, "data.dirichlet": None}, PERPLEXITY)
     events.epoch({"epoch": 1, "perplexity": 50.0})

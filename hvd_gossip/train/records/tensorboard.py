@@ -44,6 +44,8 @@ SCALARS = {
 }
 """Entries of a record that become curves, where it has them, and what they are called."""
 FLUSH_SECONDS = 10.0
+BINS = np.concatenate([[0], np.geomspace(1e-6, 1e12, 437)])
+"""Each is a tenth wider than the last. NumPy cannot fit bins to values that differ only by rounding."""
 
 
 class EventFile:
@@ -122,7 +124,7 @@ class Events:
             summaries.append(text("failures", note))
         for name, values in record.get("asynchrony", {}).items():
             if name != "staleness_classes":
-                summaries.append(histogram(f"pace of replicas/{name}", np.array(values, np.float64), "auto"))
+                summaries.append(histogram(f"pace of replicas/{name}", np.array(values, np.float64), BINS))
         for summary in summaries:
             self._epochs.add(record["epoch"], summary=summary)
         self.flush()

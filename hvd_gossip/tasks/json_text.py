@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from hvd_gossip.tasks.folder import MAX_SKIPPED
 from hvd_gossip.utils.text_files import COMPRESSED_SUFFIXES, open_text
 
 __all__ = ["is_json", "is_metadata", "read_documents"]
@@ -38,10 +39,12 @@ def read_documents(path: Path) -> Iterator[str]:
     """Yield the text of each record. A text that is null is empty.
 
     Raises:
-        ValueError: the file is not valid JSON, or a record has no text.
+        ValueError: the file is not valid JSON, a record has no text, or more than a few texts are null.
     """
+    number = nulls = 0
     for number, record in enumerate(read_records(path), start=1):
         text = text_of(record)
+        nulls += text is None
         if isinstance(text, str):
             yield text.replace("\r\n", "\n").replace("\r", "\n")
         elif text is not None:
@@ -49,6 +52,9 @@ def read_documents(path: Path) -> Iterator[str]:
                 f"{path}, record {number} has no string field {FIELD!r}: {record!r:.100}. Put the text in that field, "
                 "or remove the record."
             )
+    # An export that merges several schemas has the text of some records in another field.
+    if nulls > 1 + MAX_SKIPPED * number:
+        raise ValueError(f"{path}: {FIELD!r} is null in {nulls:,} of {number:,} records. Fill it in, or remove them.")
 
 
 def text_of(record: Any) -> object:

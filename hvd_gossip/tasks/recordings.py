@@ -24,7 +24,9 @@ FORMAT_FOLDERS = frozenset((
     "alignments",
 ))  # fmt: skip
 """Folders that separate audio from labels, and do not stand for a speaker."""
-BYPRODUCTS = re.compile(r"prompt-.+|(pm|phr|wrd)_?lab|recording|wavn|wrd|phr|syl")
+BYPRODUCTS = re.compile(r"prompt-.+|(pm|phr|wrd)_?lab|recording|orig|wavn|wrd|phr|syl")
+MICROPHONE = re.compile(r"_mic\d$")
+"""VCTK has each utterance from two microphones, of which aligners often get only one."""
 CONTENT_WORDS = re.compile(
     r"wav|flac|audio|sound|clip|record|speech|corpus|data|lab|align|grid|pho?n|annot|segment|transcri|mfa|maus|^out",
     re.IGNORECASE,
@@ -86,7 +88,8 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
         labels = by_utterance(root, speech_files(root), LABEL_SUFFIXES)
         labels = without_transcripts(root, labels) or labels
         pairs = pair_parallel(root, audio, labels)
-    missing = [path for name, path in audio.items() if name not in pairs]
+    labeled = set(map(without_microphone, pairs))
+    missing = [path for name, path in audio.items() if without_microphone(name) not in labeled]
     if not pairs:
         advice = advice_on_labels(missing[0], labels, label_folder)
         raise ValueError(f"{folder / missing[0]} has no label file, nor has any other recording. {advice}")
@@ -108,6 +111,10 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
         group = groups.setdefault(folders, Path(*folders))
         recordings.append(Recording(audio[name], root / labels[label_name], place, group))
     return recordings
+
+
+def without_microphone(name: Name) -> Name:
+    return (*name[:-1], MICROPHONE.sub("", name[-1]))
 
 
 def advice_on_labels(audio: Path, labels: Files, label_folder: str | None) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hvd_gossip.tasks.folder import refuse
 from hvd_gossip.tasks.recordings import Recording
-from hvd_gossip.tasks.splits import TEST, TRAIN, assign_splits
+from hvd_gossip.tasks.splits import TEST, TRAIN, assign_splits, parse_name
 
 __all__ = ["Splits", "find_speakers", "split_recordings"]
 
@@ -20,6 +20,8 @@ SESSION = re.compile(
     re.IGNORECASE,
 )
 """Folders that divide the recordings of a speaker."""
+DIALECT = re.compile(r"dr\d", re.IGNORECASE)
+"""TIMIT groups its speakers by region."""
 
 Splits = dict[str, list[Recording]]
 
@@ -68,7 +70,7 @@ def split_recordings(folder: Path, recordings: list[Recording], test: Sequence[s
     for recording in recordings:
         if recording.place in splits:
             members[splits[recording.place]].append(recording)
-    return (dict(members), "chosen with --data.test" if test else "chosen by folder name")
+    return dict(members), "chosen with --data.test" if test else "chosen by folder name"
 
 
 def split_off_test(folder: Path, recordings: list[Recording]) -> tuple[Splits, str]:
@@ -88,9 +90,10 @@ def split_off_test(folder: Path, recordings: list[Recording]) -> tuple[Splits, s
     for recording, owner in zip(recordings, owners, strict=True):
         members[TEST if owner in tested else TRAIN].append(recording)
     if unit == "speaker":
-        # Such a folder could be the true speaker.
+        # Unless it is known to hold several speakers, such a folder could be the true speaker.
         trained = {part for speaker in distinct if speaker not in tested for part in speaker.parts}
         shared = {part for speaker in tested for part in speaker.parts if part in trained}
+        shared = {part for part in shared if not (parse_name(part).split or DIALECT.fullmatch(part))}
         what = "folders that would be in both the training and the test set"
         refuse(folder, what, sorted(shared), "Choose the test speakers with --data.test.")
-    return (members, f"every tenth {unit}" if len(distinct) >= TEST_STRIDE else f"the last {unit}")
+    return members, f"every tenth {unit}" if len(distinct) >= TEST_STRIDE else f"the last {unit}"

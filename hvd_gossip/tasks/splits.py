@@ -89,13 +89,17 @@ def assign_splits(
     skipped = {path for path in unnamed if has_train and DOCUMENTATION.fullmatch(path.name)}
     unnamed = [path for path in unnamed if path not in skipped]
     held_out = [path for path in paths if names[path].split in HELD_OUT]
-    # Among files without a split, acid_test.txt may be a title as well as a test set.
-    is_divided = has_train and (not unnamed or Name(TRAIN, True) in names.values())
-    doubtful = set() if is_divided else {path for path in held_out if not names[path].is_plain}
+    # Unless the files are divided, the_train.txt and acid_test.txt may be titles.
+    is_divided = has_train and (Name(TRAIN, True) in names.values() or not chosen.issuperset(held_out))
+    if unnamed and is_divided and (test or held_out):
+        raise ValueError(
+            f"{folder}: the names do not tell whether {outermost(unnamed, paths)[0]} is training or test data. Move it "
+            "into a folder named train or out of the data folder, or choose it with --data.test."
+        )
+    doubtful = set() if has_train else {path for path in held_out if not names[path].is_plain}
     if not test:
         if len(held_out) == len(paths) and len({name.split for name in names.values()}) == 1:
             return None
-        doubtful.update(unnamed if has_train and held_out else ())
         for path in set(paths).difference(held_out):
             # Neither train/test nor a recording named test_1.wav may be trained on unasked.
             inner = map(parse_name, path.parts[start : end if held_out else None])

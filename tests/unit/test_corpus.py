@@ -78,6 +78,7 @@ def test_only_files_without_text_are_skipped(tmp_path):
     ("files", "message"),
     [
         ({"a.jsonl": LINES + '\n{"body": "b"}'}, "a.jsonl, record 301 has no string field 'text': {'body'"),
+        ({"a.jsonl": LINES + '\n{"text": null, "body": "b"}' * 30}, "'text' is null in 30 of 330 records"),
         ({"a.json": LINES.replace('"text"', '"body"'), "b.txt": TEXT}, "a.json has no string field 'text'"),
         ({"a.txt": "no mark".encode("utf-16-le")}, "a.txt is not UTF-8 text.*UTF-16LE"),
         ({"a.txt": TEXT, "more.zip": b"PK\3\4\0"}, "more.zip is not UTF-8 text"),
@@ -124,14 +125,22 @@ def test_files_named_as_splits_are_those_splits(tmp_path, names):
         ("my_test.txt train.txt", [], {"train": "1", "test": "0"}),
         ("test-clean.txt train-clean.txt train-other.txt", [], {"train": "12", "test": "0"}),
         ("test/a.txt train/acid_test.txt", [], {"train": "1", "test": "0"}),
-        ("a.txt acid_test.txt b.txt the_last_train.txt", ["a"], {"train": "123", "test": "0"}),
-        ("more.txt test.txt train.txt", ["test.txt"], {"train": "02", "test": "1"}),
+        ("a.txt acid_test.txt b.txt", ["a"], {"train": "12", "test": "0"}),
+        ("a.txt b.txt the_last_train.txt", ["a"], {"train": "12", "test": "0"}),
+        ("more.txt train.txt", ["more.txt"], {"train": "1", "test": "0"}),
     ],
 )
 def test_every_file_is_in_one_split(tmp_path, names, test, expected):
     write(tmp_path, {name: str(number) for number, name in enumerate(names.split())})
     texts = read_corpus(tmp_path, test).texts
     assert {split: text.decode().replace("\n", "") for split, text in texts.items()} == expected
+
+
+@pytest.mark.parametrize("names", ["all.txt test.txt train.txt", "all.txt test.txt a.train.txt a.char.test.txt"])
+def test_choosing_the_test_set_gives_no_split_to_other_files(tmp_path, names):
+    write(tmp_path, {name: name for name in names.split()})
+    with pytest.raises(ValueError, match="whether all.txt is training or test data. Move it"):
+        read_corpus(tmp_path, ["test.txt"])
 
 
 def test_the_validation_files_serve_validation_or_else_testing(tmp_path):

@@ -51,6 +51,11 @@ def test_a_parallel_folder_of_labels_is_found(tmp_path, audio, labels):
     assert len({recording.group for recording in find_recordings(tmp_path)}) == 2
 
 
+@pytest.mark.parametrize("other", ["orig/a_mic1.wav", "wav/a_mic2.wav"])
+def test_another_version_of_a_labeled_recording_is_not_missed(tmp_path, other):
+    assert pairs(write(tmp_path, ["wav/a_mic1.wav", "lab/a_mic1.lab", other])) == {"wav/a_mic1.wav": "lab/a_mic1.lab"}
+
+
 def test_transcripts_are_no_labels_and_recordings_without_labels_are_counted(tmp_path):
     write(tmp_path, ["corpus/a.wav", "corpus/a.lab", "corpus/b.wav", "corpus/b.lab", "aligned/a.TextGrid"])
     with pytest.raises(ValueError, match=r"recordings without labels: 1 \('corpus/b.wav'\). At most 5% of the 2"):
@@ -98,6 +103,8 @@ def test_a_folder_without_pairs_is_explained(tmp_path, names, message):
         ("a/1 a/2 b/1 c/1 c/2", "c"),
         ("train/1 train/2", "train/2.wav"),
         ("TEST/DR1/MDAB0/1 TRAIN/DR1/FCJF0/1 TRAIN/DR2/FAEM0/1", "TEST"),
+        ("DR1/FCJF0/1 DR2/FAEM0/1 DR2/MARC0/1", "DR2/MARC0"),
+        ("train-100/1/5/1-5-0 train-360/2/6/2-6-0 train-360/3/7/3-7-0", "train-360/3"),
         ("dev/1 train/1", "dev"),
         ("dev/1 test/1 train/1", "test | dev"),
         ("dev/1 eval/1 train/1", "dev eval"),

@@ -70,7 +70,7 @@ class Parser(ArgumentParser):
         self.types: dict[str, Any] = {}
         self.given: list[tuple[str, str]] = []
         self.commands: dict[str, Parser] = {}
-        super().__init__(**settings, exit_on_error=False, parser_mode="hvd_gossip")
+        super().__init__(**settings, allow_abbrev=True, exit_on_error=False, parser_mode="hvd_gossip")
 
     def add_option(self, *flags: Any, **settings: Any) -> Any:
         """Add an option as `add_argument` does, and remember its type."""

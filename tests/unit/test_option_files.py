@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -162,6 +163,12 @@ def test_repeated_test_sets_add_up_and_other_repeated_options_warn():
         assert from_flags("--epoch=2", "--epochs=3").epochs == 3
     # These options belong to the program.
     assert parse(["launch", "-n", "2", "nice", "-n", "3", "true"])[1].n == 2
+
+
+def test_an_option_may_be_abbreviated():
+    with warnings.catch_warnings(record=True) as caught:
+        assert from_flags("--epoch=2").epochs == 2
+    assert not caught
 
 
 @pytest.mark.filterwarnings("error::UserWarning")

@@ -162,7 +162,7 @@ def test_drawings_of_few_and_of_many_replicas(tmp_path: Path, n: int) -> None:
         (["graph", "ring_lattice:k=3", "-n", "8"], ["must be even, but got 3", "Use 2 or 4"]),
         (["graph", "ring", "-n", "8", "--weights", "unform"], ["did you mean 'uniform'?"]),
         (["graph", "exponential", "-n", "8", "--weights", "metropolis"], ["is directed: replica 0 receives from"]),
-        (["graph", "file:nowhere.edges", "-n", "8"], ["the file cannot be read: No such file"]),
+        (["graph", "file:nowhere.edges", "-n", "8"], ["nowhere.edges cannot be read: No such file"]),
         (["graph", "ring", "-n", "8", "--epsilon", "2"], ["got epsilon = 2.0"]),
         (["graph", "ring", "-n", "8", "--plot", "ring.gif"], ["name must end in .png"]),
         (["graph", "ring", "-n", "8", "--round", "-1"], ["round must be a non-negative integer, but got -1"]),

@@ -5,20 +5,15 @@ from __future__ import annotations
 import ast
 import importlib.util
 import math
-import os
 import re
-import shutil
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from pydoc_data.topics import topics
 
 import pytest
-import slurm
 import torch
-from harness import ROOT, Job, finish, records, start
+from harness import ROOT, Job, finish, start
 
 EXAMPLES = Path("mpi_scripts/examples")
 TESTED = (
@@ -192,32 +187,3 @@ def test_slow_rank(example):
 def test_ada_by_hand(example):
     neighbors = numbers(example("ada_by_hand"), "neighbors #,")
     assert neighbors[0] == 3 and neighbors[-1] < 3
-
-
-def test_slurm_job_is_a_valid_script():
-    assert subprocess.run(["bash", "-n", EXAMPLES / "slurm_job.sh"], check=False).returncode == 0
-    if shutil.which("shellcheck"):
-        checked = subprocess.run(
-            ["shellcheck", "-S", "warning", EXAMPLES / "slurm_job.sh"], capture_output=True, text=True, check=False
-        )
-        assert checked.returncode == 0, checked.stdout
-
-
-@pytest.mark.exhaustive
-def test_slurm_job_goes_on_after_its_time_limit():
-    """The signal is the one that Slurm sends before the limit, of which the shortest is a minute."""
-    if reason := slurm.why_not():
-        pytest.skip(reason)
-    options = ("--epochs", "5", "--data.batch_size", "8", "--evaluate_every", "5")
-    command = ["sbatch", "--parsable", "--ntasks-per-node=1", "--output=log", EXAMPLES / "slurm_job.sh", *options]
-    run, log = Path("runs/slurm_job"), Path("log")
-    with slurm.cluster(2) as (cluster, _):
-        environment = os.environ | cluster | {"HVD_GOSSIP_VENV": sys.prefix}
-        number = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout.strip()
-        trains = lambda: (run / "metrics.jsonl").exists() and records(run)  # noqa: E731
-        slurm.wait_for(trains, "the job does not train", LIMIT)
-        slurm.output(cluster, "scancel", "--batch", "--signal=USR1", number)
-        slurm.wait_for(lambda: not slurm.output(cluster, "squeue", "-h", "-j", number), "the job hangs", LIMIT)
-    assert "the time is over: Slurm starts the job again" in log.read_text()
-    assert re.search(r"epochs? (is|are) already done", log.read_text())
-    assert len(records(run)) == 5

@@ -3,8 +3,8 @@
     mpirun -n 2 python mpi_scripts/benchmarks/interfaces.py [--parts hook lightning] [--seconds 5]
 
 The inputs are two BERT classifiers with AdamW and two short sequences per rank, so that communication counts. Rivals
-take turns, and times are medians. FSDP shards a replica over half of the ranks. `large_tasks.py` times the driver, and
-`bench_simulator.py` the simulator.
+take turns, and times are medians. FSDP shards a replica over half of the ranks. The driver trains an MLP and
+ResNet-20 on `digits` instead. `bench_simulator.py` times the simulator.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import warnings
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from functools import partial
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from pathlib import Path
 from typing import Any
 
 import lightning
@@ -33,6 +34,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import hvd_gossip.torch as hvd
+from hvd_gossip import tasks
 from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world
@@ -40,11 +42,15 @@ from hvd_gossip.comm.transport import horovod
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.torch.lightning import GossipStrategy
 from hvd_gossip.torch.transformers import GossipTrainer
+from hvd_gossip.train import run
+from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records import log
 
 __all__ = ["main"]
 
 SIZES = {"small": (2, 64), "large": (12, 256)}
 """The layers and the width of the models, which have 0.2 and 10 million parameters."""
+MODELS = {"small": "mlp", "large": "resnet20"}
 LENGTHS = {"small": 1, "large": 1 << 20}
 """The values in a collective operation."""
 BATCH_SIZE = 2
@@ -101,9 +107,9 @@ def time_runs(runs: Mapping[str, Callable[[list[float]], None]], seconds: float)
     steps: dict[str, list[float]] = {name: [] for name in runs}
     end = time.monotonic() + seconds
     while ranks.bcast(time.monotonic() < end):
-        for name, run in runs.items():
+        for name, fit in runs.items():
             ends: list[float] = []
-            run(ends)
+            fit(ends)
             steps[name] += [after - before for before, after in pairwise(ends[FITTED_STEPS // 3 :])]
     return {name: max(ranks.allgather(statistics.median(times))) for name, times in steps.items()}
 
@@ -202,6 +208,37 @@ def time_trainer(size: str, seconds: float) -> Times:
     return time_runs({name: partial(fit_with_trainer, trainer, size) for name, trainer in trainers.items()}, seconds)
 
 
+def fit_with_ddp(size: str, ends: list[float]) -> None:
+    task = tasks.load("digits")
+    training = methods.data_parallel(task.models[MODELS[size]](), partial(torch.optim.SGD, lr=0.01, momentum=0.9))
+    for indices in torch.randperm(len(task.train)).split(BATCH_SIZE)[:FITTED_STEPS]:
+        training.step(task.loss, *task.train.__getitems__(indices.tolist()))
+        ends.append(time.perf_counter())
+
+
+def fit_with_driver(algorithm: str, size: str, ends: list[float]) -> None:
+    """Train three short epochs, and spread the time that each one records evenly over its steps."""
+    ranks = world.current()
+    durations = []
+    with tempfile.TemporaryDirectory() as own:
+        config = TrainConfig(algorithm=algorithm, model=MODELS[size], epochs=3, progress="none", merge=False)
+        config.run = ranks.bcast(own)
+        config.steps_per_epoch = FITTED_STEPS // 3
+        config.data.batch_size = BATCH_SIZE
+        run.build_trainer(config, ranks).run()
+        ranks.barrier("write the records")
+        records = log.read(Path(config.run) / "metrics.jsonl")
+        ranks.barrier("read the records")
+    for record in records:
+        durations += [record["seconds"] / record["steps_taken"]] * record["steps_taken"]
+    ends += accumulate(durations)
+
+
+def time_driver(size: str, seconds: float) -> Times:
+    runs = {f"train, {name}": partial(fit_with_driver, name, size) for name in ("mean", "gossip")}
+    return time_runs({"a loop with DDP": partial(fit_with_ddp, size), **runs}, seconds)
+
+
 def time_averaged(size: str, seconds: float) -> Times:
     model = create_model(size)
 
@@ -232,6 +269,7 @@ PARTS: dict[str, Callable[[str, float], Times]] = {
     "lightning": time_lightning,
     "trainer": time_trainer,
     "fsdp": time_fsdp,
+    "driver": time_driver,
     "averaged": time_averaged,
     "adpsgd": time_adpsgd,
     **{operation: partial(time_collective, operation) for operation in ("allreduce", "allgather", "broadcast")},

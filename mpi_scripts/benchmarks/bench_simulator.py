@@ -1,12 +1,12 @@
 """Time and memory of a simulator step beside one model's step on the same samples.
 
-    python mpi_scripts/benchmarks/bench_simulator.py [-n 1008] [--batch 8] [--repeat 5] [--graph ring …] [--ways]
+    python mpi_scripts/benchmarks/bench_simulator.py [-n 1008] [--batch 8] [--repeat 5] [--graph ring …]
     python mpi_scripts/benchmarks/bench_simulator.py --dropout [-n 1008] [--batch 8] [--repeat 5]
 
 Both take turns; times are medians in ms of wall time. Parts of a simulator step are gradients, updates and mixing.
 Memory is what the process holds at most in a step above what it held before the replicas were made, in units of the
-stacked parameters. --ways compares ways to compute the gradients of all replicas. --dropout compares steps of an MLP
-and of a small transformer with and without dropout, in ms of process time.
+stacked parameters. --dropout compares steps of an MLP and of a small transformer with and without dropout, in ms of
+process time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.overrides import TorchFunctionMode
 
 from hvd_gossip import tasks
 from hvd_gossip.sim import Simulator
@@ -102,8 +101,8 @@ class Parts:
         self.updates = 0.0
         update = sim.optimizers.update
 
-        def timed_update() -> None:
-            self.updates += timed(update)
+        def timed_update(*arguments: Any) -> None:
+            self.updates += timed(lambda: update(*arguments))
 
         sim.optimizers.update = timed_update  # type: ignore[method-assign]
 
@@ -145,74 +144,6 @@ def compare(options: argparse.Namespace, task: tasks.Task, graph: str) -> None:
     )
 
 
-class Unfolded(TorchFunctionMode):
-    """Convolutions as products of matrices, of what `unfold` makes."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func not in (F.conv2d, torch.conv2d):
-            return func(*args, **(kwargs or {}))
-        x, weight, _, stride, padding = args[:5]
-        size, outputs = weight.shape[2:], len(weight)
-        padded = F.pad(x, (padding[1],) * 2 + (padding[0],) * 2)
-        windows = padded.unfold(2, size[0], stride[0]).unfold(3, size[1], stride[1])
-        count, _, height, width = windows.shape[:4]
-        columns = windows.permute(1, 4, 5, 0, 2, 3).reshape(-1, count * height * width)
-        return (weight.reshape(outputs, -1) @ columns).view(outputs, count, height, width).transpose(0, 1)
-
-
-def ways(options: argparse.Namespace, task: tasks.Task) -> None:
-    """Gradients of all replicas in several ways."""
-    batch = batch_of(task, options.n, options.batch)
-    make = OPTIMIZERS[options.optimizer]
-    plain = one_model(task, options.model, make, batch)
-    model = task.models[options.model]()
-    candidates: dict[str, Callable[[], Any]] = {}
-    for chunk in (1, 8, 32, 64, 128, 252, options.n):
-        sim = Simulator(model, options.n, make, chunk=min(chunk, options.n))
-        candidates["one by one" if chunk == 1 else f"vmap, chunks of {chunk}"] = lambda g=sim.gradients: g(batch)
-        if chunk in (32, 128):
-            candidates[f"unfold and bmm, chunks of {chunk}"] = lambda g=sim.gradients: unfolded(g, batch)
-    last = Simulator(channels_last(options, task), options.n, make, chunk=128)
-    candidates["channels-last, chunks of 128"] = lambda: last.gradients(batch)
-    candidates["grad_and_value, chunks of 128"] = functional(last, batch, 128)
-    times: dict[str, list[float]] = {name: [] for name in ("one model", *candidates)}
-    for _ in range(options.repeat):
-        times["one model"].append(timed(plain))
-        for name, action in candidates.items():
-            times[name].append(timed(action))
-    one = statistics.median(times["one model"])
-    for name, found in times.items():
-        print(f"{name:32} {statistics.median(found):8.0f} ms {statistics.median(found) / one:8.2f}", flush=True)
-
-
-def unfolded(gradients: Callable[[Any], Tensor], batch: Any) -> None:
-    """All gradients with convolutions unfolded."""
-    with Unfolded():
-        gradients(batch)
-
-
-def channels_last(options: argparse.Namespace, task: tasks.Task) -> nn.Module:
-    """Return the model with its channels as the last dimension in memory."""
-    return task.models[options.model]().to(memory_format=torch.channels_last)
-
-
-def functional(sim: Simulator, batch: Any, chunk: int) -> Callable[[], None]:
-    """Gradients by torch.func's transforms instead of one backward pass of the summed losses."""
-    stack = sim.stack
-
-    def loss(point: Any, state: Any, inputs: Tensor, labels: Tensor) -> Tensor:
-        return F.cross_entropy(stack.call(point, state, inputs), labels)
-
-    together = torch.func.vmap(torch.func.grad_and_value(loss))
-
-    def action() -> None:
-        for begin in range(0, stack.n, chunk):
-            rows = slice(begin, begin + chunk)
-            together(stack.point(rows), stack.module_buffers_of(rows), batch[0][rows], batch[1][rows])
-
-    return action
-
-
 def mlp(dropout: float) -> nn.Module:
     """Return a classifier of digits with one hidden layer."""
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 128), nn.ReLU(), nn.Dropout(dropout), nn.Linear(128, 10))
@@ -252,7 +183,6 @@ def main() -> None:
     parser.add_argument("--optimizer", default="sgd", choices=OPTIMIZERS)
     parser.add_argument("--algorithm", default="dpsgd")
     parser.add_argument("--chunk", type=int, default=None)
-    parser.add_argument("--ways", action="store_true")
     parser.add_argument("--dropout", action="store_true")
     options = parser.parse_args()
     task = tasks.load("digits")
@@ -261,9 +191,6 @@ def main() -> None:
     print(f"{machine()}, {date.today()}; {told}")
     if options.dropout:
         compare_dropout(options, task)
-        return
-    if options.ways:
-        ways(options, task)
         return
     print(
         f"{'graph':24} {'one model':>9} {'simulator':>9} {'ratio':>6} {'gradients':>10} {'updates':>8} {'mixing':>8} "

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Callable
+from functools import partial
 from statistics import median, quantiles
 
 import torch
@@ -64,22 +65,32 @@ def main() -> None:
     torch.set_num_threads(1)
     ranks = world.current()
     ready = ranks.recovery, ranks.monitor.duties
-    for name, step in {
-        "4 KB": vector_step(1000),
-        "10 MB": vector_step(2_500_000),
-        "ResNet-20": resnet_step(),
+
+    def set_ready(is_ready: bool) -> None:
+        ranks.recovery, ranks.monitor.duties = ready if is_ready else (None, [])
+
+    for name, create_step in {
+        "4 KB": partial(vector_step, 1000),
+        "10 MB": partial(vector_step, 2_500_000),
+        "ResNet-20": resnet_step,
     }.items():
-        steps = max(1, int(options.milliseconds / 1e3 / turn_seconds(step, 10)))
+        # An optimizer decides when it is created whether it can recover.
+        kinds = {}
+        for is_ready in (False, True):
+            set_ready(is_ready)
+            kinds[is_ready] = create_step()
+            seconds = turn_seconds(kinds[is_ready], 10)
+        steps = max(1, int(options.milliseconds / 1e3 / seconds))
         times, ratios = [], []
         for turn in range(options.turns):
             # Which kind comes first changes, so that a machine that becomes slower favors none.
             pair = {}
             for is_ready in (True, False) if turn % 2 else (False, True):
-                ranks.recovery, ranks.monitor.duties = ready if is_ready else (None, [])
-                pair[is_ready] = turn_seconds(step, steps)
+                set_ready(is_ready)
+                pair[is_ready] = turn_seconds(kinds[is_ready], steps)
             times.append(pair[True])
             ratios.append(pair[True] / pair[False])
-        ranks.recovery, ranks.monitor.duties = ready
+        set_ready(True)
         if hvd.rank() == 0:
             lower, _, upper = quantiles(ratios, n=4)
             spread = f"({lower:.3f} to {upper:.3f})"

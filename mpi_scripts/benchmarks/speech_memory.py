@@ -2,7 +2,7 @@
 
     python mpi_scripts/benchmarks/speech_memory.py --hours 1.6 16
 
-The corpus consists of links to one generated recording, or of Kaldi indexes that point to one matrix. Each step runs in
+Each split consists of links to one generated recording, or of Kaldi indexes that point to one matrix. Each step runs in
 a new process, whose /proc/PID/status is read every 5 ms. Anonymous memory (RssAnon and RssShmem) is what the process
 needs. Mapped pages (RssFile) include libraries; they are shared by all ranks of a node, and the kernel can drop them.
 """
@@ -28,32 +28,28 @@ SPEAKER_UTTERANCES = 24
 PHONES = 40
 
 
-def write_recordings(folder: Path, count: int) -> None:
+def write_recordings(folder: Path, numbers: range, generator: np.random.Generator) -> None:
     """Write recordings of noise with ten phones per second."""
-    noise = np.random.default_rng(0).normal(0, 0.1, SECONDS * SAMPLE_RATE)
-    soundfile.write(folder / ".noise.wav", noise, SAMPLE_RATE)
+    soundfile.write(folder / ".noise.wav", generator.normal(0, 0.1, SECONDS * SAMPLE_RATE), SAMPLE_RATE)
     labels = "".join(f"{i / 10} {(i + 1) / 10} p{i % PHONES}\n" for i in range(10 * SECONDS))
-    for number in range(count):
-        speaker = folder / f"speaker{number // SPEAKER_UTTERANCES:04}"
+    for number in numbers:
+        speaker = folder / f"{folder.name}{number // SPEAKER_UTTERANCES:04}"
         speaker.mkdir(exist_ok=True)
         (speaker / f"{number}.wav").symlink_to("../.noise.wav")
         (speaker / f"{number}.lab").write_text(labels)
 
 
-def write_kaldi(folder: Path, count: int) -> None:
-    """Write Kaldi files with 40 features per frame, a tenth of them for testing."""
+def write_kaldi(folder: Path, numbers: range, generator: np.random.Generator) -> None:
+    """Write Kaldi files with 40 features per frame."""
     frames = 100 * SECONDS
     tables = {
-        "feats": np.random.default_rng(0).normal(size=(frames, 40)).astype(np.float32),
+        "feats": generator.normal(size=(frames, 40)).astype(np.float32),
         "ali": np.arange(frames, dtype=np.int32) // 10 % PHONES,
     }
-    for split, numbers in (("test", range(count // 10)), ("train", range(count // 10, count))):
-        place = folder / split
-        place.mkdir()
-        for name, array in tables.items():
-            kaldiio.save_ark(str(place / f"{name}.ark"), {"u": array})
-            (place / f"{name}.scp").write_text("".join(f"u{i} {name}.ark:2\n" for i in numbers))
-        (place / "utt2spk").write_text("".join(f"u{i} s{i // SPEAKER_UTTERANCES}\n" for i in numbers))
+    for name, array in tables.items():
+        kaldiio.save_ark(str(folder / f"{name}.ark"), {"u": array})
+        (folder / f"{name}.scp").write_text("".join(f"u{i} {name}.ark:2\n" for i in numbers))
+    (folder / "utt2spk").write_text("".join(f"u{i} {folder.name}{i // SPEAKER_UTTERANCES}\n" for i in numbers))
 
 
 def measure(arguments: list[str], root: Path) -> str:
@@ -87,8 +83,12 @@ def main() -> None:
     for hours in options.hours:
         with tempfile.TemporaryDirectory() as name:
             root = Path(name)
-            (root / "data").mkdir()
-            write(root / "data", round(hours * 3600 / SECONDS))
+            count = round(hours * 3600 / SECONDS)
+            # The splits must differ, since a copy of test data in the training set is refused.
+            generator = np.random.default_rng(0)
+            for split, numbers in (("test", range(count // 10)), ("train", range(count // 10, count))):
+                (root / "data" / split).mkdir(parents=True)
+                write(root / "data" / split, numbers, generator)
             for step, arguments in (("first load", load), ("later load", load), ("training rank", train)):
                 print(f"{hours:g} hours, {step}: {measure(arguments, root)}", flush=True)
 

@@ -33,8 +33,6 @@ TESTED = (
     "slow_rank",
     "transformers_trainer",
 )
-LIMIT = 200
-"""Seconds in which a job of Slurm trains, starts again and ends."""
 
 
 @pytest.fixture(autouse=True)

@@ -56,6 +56,8 @@ class Failure(NamedTuple):
         system: yields what the job is started with, in a folder, until the job has ended.
         survives: whether the job goes on.
         repeats: whether several failures, one after the other, disturb the same run.
+        has_nodes: whether the system has several nodes. They change the traffic and the rounding, so the resumed and
+            the undisturbed job use them too.
     """
 
     name: str
@@ -64,6 +66,7 @@ class Failure(NamedTuple):
     system: Callable[[Path, Random], AbstractContextManager[System]] = lambda *_: contextlib.nullcontext(System())
     survives: bool = False
     repeats: bool = False
+    has_nodes: bool = False
 
 
 def random_moment(job: DisturbedJob, random: Random, begin: float, end: float) -> int | None:
@@ -190,7 +193,7 @@ def containers(folder: Path, random: Random) -> Iterator[System]:
 @contextlib.contextmanager
 def slurm_cluster(folder: Path, random: Random) -> Iterator[System]:
     """Start the ranks on the nodes of a Slurm cluster."""
-    with slurm.cluster(2) as settings:
+    with slurm.cluster(2) as (settings, _):
         yield System(settings, launcher=("srun", "--mpi=pmix", "--overcommit", "--nodes=2"), forks=False)
 
 
@@ -201,12 +204,12 @@ FAILURES = (
     Failure("SIGKILL in a background save", 20, kill_in_checkpoint("*_step_*"), repeats=True),
     Failure("SIGKILL of mpirun", 20, kill_launcher, repeats=True),
     Failure("SIGKILL of a container", 2, kill_container, containers),
-    Failure("SIGKILL of a Slurm step", 2, kill_slurm_step, slurm_cluster),
+    Failure("SIGKILL of a Slurm step", 2, kill_slurm_step, slurm_cluster, has_nodes=True),
     Failure(f"SIGSTOP, SIGCONT after {PAUSE_SECONDS:.0f} s", 3, pause_rank, survives=True),
     Failure(f"SIGSTOP, stall shutdown after {STALL_SECONDS} s", 4, send(signal.SIGSTOP, START, END), stall_shutdown),
     Failure("full disk", 8, fail_by_itself, full_disk),
     Failure("read-only run folder", 1, fail_by_itself, read_only),
-    Failure("full /dev/shm", 3, fail_by_itself, full_shared_memory, survives=True),
+    Failure("full /dev/shm", 3, fail_by_itself, full_shared_memory),
     Failure("64 open files", 1, fail_by_itself, few_files, survives=True),
     Failure("no file locks", 1, fail_by_itself, no_locks, survives=True),
 )

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -114,11 +115,16 @@ class Trials:
                 path.unlink()
         return trial
 
-    def resume(self, folder: Path) -> str:
+    def resume(self, folder: Path, failure: Failure, random: Random) -> str:
         """Let the run go on to its end, and return how it differs from the undisturbed one."""
-        job = self.start(folder, System())
-        status, _ = job.wait_for_end(FULL_SECONDS)
-        return f"status {status}: {job.text}" if status else difference(job.run, self.expected.run)
+        expected = self.expected
+        with failure.system(folder, random) if failure.has_nodes else nullcontext(System()) as system:
+            if failure.has_nodes:
+                expected = self.start(self.new_folder("expected_on_nodes"), system)
+                expected.wait_for_end(FULL_SECONDS)
+            job = self.start(folder, system)
+            status, _ = job.wait_for_end(FULL_SECONDS)
+        return f"status {status}: {job.text}" if status else difference(job.run, expected.run)
 
     def of(self, failure: Failure, count: int, random: Random) -> Iterator[Trial]:
         """Yield trials of a kind of failure; several signals disturb the same run, one after the other."""
@@ -130,7 +136,7 @@ class Trials:
                     break
                 trials.append(trial)
             count -= len(trials)
-            text = self.resume(folder)
+            text = self.resume(folder, failure, random)
             yield from (trial._replace(difference=text) for trial in trials)
 
 

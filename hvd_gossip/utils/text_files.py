@@ -63,12 +63,22 @@ def not_unicode(path: Path, sample: bytes | str) -> ValueError:
     """Return the error for a file that is binary or in a legacy encoding, which cannot be guessed reliably."""
     old = shell_path(path)
     new = shell_path(f"{path}.new")
-    command = f"iconv -f ENCODING -t UTF-8 {old} > {new} && mv {new} {old}"
-    action = "unpack and convert" if path.suffix.lower() in COMPRESSED_SUFFIXES else "convert"
+    advice = f"convert it with `iconv -f ENCODING -t UTF-8 {old} > {new} && mv {new} {old}`"
+    if is_compressed(path):
+        # That command would recode the compressed bytes, and destroy the file.
+        advice = "unpack it first, and convert the result with `iconv -f ENCODING -t UTF-8`"
     return ValueError(
         f"{path} is not UTF-8 text: it contains {sample!r}. If it is text in an ENCODING such as WINDOWS-1252, "
-        f"WINDOWS-1251 or UTF-16LE, {action} it with `{command}`."
+        f"WINDOWS-1251 or UTF-16LE, {advice}."
     )
+
+
+def is_compressed(path: Path) -> bool:
+    """Return whether `open_bytes` decompresses a file. A pipe cannot be read again to find out."""
+    if not path.is_file():
+        return False
+    with open_bytes(path) as content, path.open("rb") as stored:
+        return content.read(16) != stored.read(16)
 
 
 def read_pieces(path: Path, length: int = 2**20) -> Iterator[str]:

@@ -56,6 +56,16 @@ def test_a_legacy_encoding_is_refused_with_the_command_that_converts_it(tmp_path
     assert read_corpus(tmp_path).texts == {"train": f"{text}about\n".encode()}
 
 
+@pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress, bytes])
+@pytest.mark.parametrize("name", ["a.txt.gz", "a.txt"])
+def test_no_advice_recodes_compressed_bytes(tmp_path, name, pack):
+    write(tmp_path, {name: pack("привет, мир\n".encode("cp1251"))})
+    with pytest.raises(ValueError, match="is not UTF-8 text") as caught:
+        read_corpus(tmp_path)
+    assert ("unpack it first" in str(caught.value)) == (pack is not bytes)
+    assert (" mv " in str(caught.value)) == (pack is bytes)
+
+
 @pytest.mark.parametrize("indent", [None, 2])
 @pytest.mark.parametrize(
     "value",

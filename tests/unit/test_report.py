@@ -109,6 +109,15 @@ def test_the_correlation_of_dispersion_and_accuracy_is_that_of_each_epoch(tmp_pa
     assert len(panel.rows) == 4
 
 
+@pytest.mark.parametrize(("peak", "is_named"), [(0.08, False), (0.16, True)])
+def test_names_show_the_base_rate_only_if_the_peaks_differ(tmp_path, peak, is_named):
+    for graph, base, own_peak in (("complete", 0.02, 0.08), ("ring", peak / 3, peak)):
+        about = write_run(tmp_path / graph, graph=graph, lr={"base": base, "scaling": "effective"}) / "about.json"
+        about.write_text(json.dumps(json.loads(about.read_text()) | {"peak_lr": own_peak}))
+    names = [group.implementation for group in groups.load([tmp_path / "complete", tmp_path / "ring"]).groups]
+    assert ["lr.base" in name for name in names] == [is_named] * 2
+
+
 def test_epochs_may_be_without_evaluation(tmp_path: Path) -> None:
     """None stands for them: the final metric of an unfinished run is that of its last evaluation."""
     values, options = (None, 0.5, None, 0.9, None), {"evaluate_every": 2, "epochs": 6}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import groupby
@@ -334,11 +334,16 @@ def implementation_names(runs: list[Run]) -> list[str]:
         in_label.append("compression")
     scales = [run.config["n"] for run, name in zip(runs, names, strict=True) if name is None]
 
-    def differs(key: str) -> bool:
-        pairs = {(n * (key in FITTED_OPTIONS), str(values.get(key))) for n, values in zip(scales, unnamed, strict=True)}
+    def differs(key: str, values: Iterable[object]) -> bool:
+        pairs = {(n * (key in FITTED_OPTIONS), str(value)) for n, value in zip(scales, values, strict=True)}
         return len(pairs) > len(dict(pairs))
 
-    differing = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label and differs(key)]
+    # A recipe fits the base rate to each graph, so that the peak stays the same.
+    peaks = [peak_learning_rate(run) for run, name in zip(runs, names, strict=True) if name is None]
+    if all(peaks) and not differs("lr.base", (f"{peak:.9g}" for peak in peaks)):
+        in_label.append("lr.base")
+    keys = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label]
+    differing = [key for key in keys if differs(key, (values.get(key) for values in unnamed))]
     suffixes = [", ".join(f"{key}={values.get(key)}" for key in differing) for values in options]
     methods = [label_at_any_scale(run) if len(set(scales)) > 1 else run.label for run in runs]
     labels = [

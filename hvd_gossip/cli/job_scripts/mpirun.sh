@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Train on the hosts of a file, without a batch system; mpirun starts the ranks by ssh.
 #
-#   bash job.sh hvd-gossip train --graph ring --run runs/ring
+#   bash job.sh [a program to run in place of the one below]
 #
 # The file has one line for each host, such as "host1 slots=4". Each host must accept ssh without a password.
 # For GPUs, give each host one slot per GPU. Its ranks see all GPUs, and share all cores.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Train on a Slurm cluster; mpirun starts the ranks. This works without an MPI interface in Slurm.
 #
-#   sbatch job.sh hvd-gossip train --graph ring --run runs/ring
+#   sbatch job.sh [a program to run in place of the one below]
 #
 # Options of sbatch before the name of the script override those below. Two minutes before the time limit, the ranks get
 # SIGUSR1. If they exit with status 75, as `hvd-gossip train` does after saving, Slurm starts the job again. Your own

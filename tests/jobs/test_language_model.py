@@ -23,7 +23,7 @@ def task_file(tmp_path):
     config = transformers.LlamaConfig(**sizes, num_attention_heads=2, tie_word_embeddings=True)
     transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(tmp_path / "llama")
     transformers.ByT5Tokenizer().save_pretrained(tmp_path / "llama")
-    (tmp_path / "text.txt").write_text((ROOT / "README.rst").read_text())
+    (tmp_path / "text.txt").write_text((ROOT / "LICENSE").read_text())
     code = examples("recipes.rst")[0].replace("HuggingFaceTB/SmolLM2-135M-Instruct", str(tmp_path / "llama"))
     (tmp_path / "lm.py").write_text(code)
     return tmp_path / "lm.py"

@@ -109,6 +109,8 @@ def test_a_signal_to_one_rank_stops_the_evaluation_of_all(here, train, folder, m
         train("run", **options)
     assert [position.epoch for position, _ in complete_checkpoints(folder / "run/checkpoints")] == [0]
     resumed = log.read(train("run", **options) / "metrics.jsonl")
+    if method == "asynchronous":
+        assert min(resumed[0]["asynchrony"]["compute_seconds"]) >= 0
     assert [record["test_samples"] for record in resumed] == [600, 600]
     if method != "asynchronous":
         assert losses(folder / "run") == losses(train("whole", **options))

@@ -49,6 +49,12 @@ def test_a_histogram_takes_values_that_differ_only_by_rounding(tmp_path: Path) -
     assert [sum(found.histogram_value.bucket) for found in histograms] == [3, 3]
 
 
+@pytest.mark.parametrize("value", [-0.001, 1e15])
+def test_a_histogram_takes_values_outside_its_bins(tmp_path, value):
+    Events(tmp_path, 0, 0, {}, ACCURACY).epoch(record(1, asynchrony={"seconds": [value, value]}))
+    assert sum(seen(tmp_path).Histograms("pace of replicas/seconds")[0].histogram_value.bucket) == 2
+
+
 def test_hyper_parameters_stand_beside_the_metric(tmp_path: Path) -> None:
     events = Events(tmp_path, 0, 0, {"graph": "ring", "n": 4, "overlap": False, "data.dirichlet": None}, PERPLEXITY)
     events.epoch({"epoch": 1, "perplexity": 50.0})

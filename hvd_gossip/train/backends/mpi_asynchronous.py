@@ -126,6 +126,7 @@ class AsynchronousMPIBackend(MPIBackend):
     def details(self) -> dict[str, Any]:
         """Return what each replica has done at its own pace in this epoch, and which ranks have died, if any."""
         record = self._mixer.record()
-        record["compute_seconds"] = [self._seconds - record["wait_seconds"][0]]
+        # Waits outside the steps count too. They exceed the steps' time if a run resumes at the end of an epoch.
+        record["compute_seconds"] = [max(0.0, self._seconds - record["wait_seconds"][0])]
         self._seconds = 0.0
         return {"asynchrony": join_records(self.group.allgather(record)), **super().details()}

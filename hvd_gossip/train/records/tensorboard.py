@@ -124,7 +124,9 @@ class Events:
             summaries.append(text("failures", note))
         for name, values in record.get("asynchrony", {}).items():
             if name != "staleness_classes":
-                summaries.append(histogram(f"pace of replicas/{name}", np.array(values, np.float64), BINS))
+                # PyTorch raises an error if no value falls into a bin.
+                inside = np.clip(values, BINS[0], BINS[-1])
+                summaries.append(histogram(f"pace of replicas/{name}", inside, BINS))
         for summary in summaries:
             self._epochs.add(record["epoch"], summary=summary)
         self.flush()

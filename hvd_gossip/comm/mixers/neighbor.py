@@ -475,7 +475,7 @@ class NeighborMixer(RankMixer):
             if index == 0:
                 self.traffic.neighbors += int(sent.neighbors[self.world.rank])
         self.traffic.messages += messages
-        self.traffic.waited = self._waiting_for.waited + self._packed.waiting_for.waited
+        self._count_waits()
 
     def _count_edges(self, nbytes: int, messages: int) -> None:
         """Add `nbytes` for each out-neighbor to the traffic."""
@@ -484,7 +484,7 @@ class NeighborMixer(RankMixer):
         self.traffic.inter_node_bytes += self._remote_degree * nbytes
         self.traffic.messages += messages
         self.traffic.neighbors += degree
-        self.traffic.waited = self._waiting_for.waited + self._packed.waiting_for.waited
+        self._count_waits()
 
     def _count_mean(self, buffers: Buffers) -> None:
         for buffer in buffers:
@@ -492,6 +492,9 @@ class NeighborMixer(RankMixer):
 
     def _count_packed(self, packed: Packed) -> None:
         count_packed_mean(self.traffic, packed, self.size, self._nodes)
+        self._count_waits()
+
+    def _count_waits(self) -> None:
         self.traffic.waited = self._waiting_for.waited + self._packed.waiting_for.waited
 
     def _describe_wait(self) -> Waiting:

@@ -323,35 +323,39 @@ def implementation_names(runs: list[Run]) -> list[str]:
     options that differ between them.
     """
     names = [experiment_name(run) for run in runs]
-    options = [
-        {name: value for name, value in configuration.flat(run.config).items() if name not in VARYING_OPTIONS}
-        for run in runs
-    ]
-    unnamed = [values for values, name in zip(options, names, strict=True) if name is None]
-    in_label = ["graph", "algorithm", "allreduce_backend"]
-    compressions = {values.get("compression") for values in unnamed}
-    if compressions <= {"none", "int4"}:
-        in_label.append("compression")
-    scales = [run.config["n"] for run, name in zip(runs, names, strict=True) if name is None]
-
-    def differs(key: str, values: Iterable[object]) -> bool:
-        pairs = {(n * (key in FITTED_OPTIONS), str(value)) for n, value in zip(scales, values, strict=True)}
-        return len(pairs) > len(dict(pairs))
-
-    # A recipe fits the base rate to each graph, so that the peak stays the same.
-    peaks = [peak_learning_rate(run) for run, name in zip(runs, names, strict=True) if name is None]
-    if all(peaks) and not differs("lr.base", (f"{peak:.9g}" for peak in peaks)):
-        in_label.append("lr.base")
-    keys = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label]
-    differing = [key for key in keys if differs(key, (values.get(key) for values in unnamed))]
+    unnamed = [run for run, name in zip(runs, names, strict=True) if name is None]
+    differing = naming_options(unnamed)
+    options = [configuration.flat(run.config) for run in runs]
     suffixes = [", ".join(f"{key}={values.get(key)}" for key in differing) for values in options]
-    methods = [label_at_any_scale(run) if len(set(scales)) > 1 else run.label for run in runs]
+    has_scales = len({run.config["n"] for run in unnamed}) > 1
+    methods = [label_at_any_scale(run) if has_scales else run.label for run in runs]
     labels = [
         name or (f"{method} ({suffix})" if suffix else method)
         for method, name, suffix in zip(methods, names, suffixes, strict=True)
     ]
     # Runs from before and after a change of the task file or the data are not seeds of one implementation.
     return [label + version for label, version in zip(labels, version_labels(runs), strict=True)]
+
+
+def naming_options(runs: list[Run]) -> list[str]:
+    """Return the options that tell runs apart, other than those that their labels show."""
+    if not runs:
+        return []
+    options = [configuration.flat(run.config) for run in runs]
+
+    def differs(key: str, values: Iterable[object]) -> bool:
+        is_fitted = key in FITTED_OPTIONS
+        pairs = {(run.config["n"] * is_fitted, str(value)) for run, value in zip(runs, values, strict=True)}
+        return len(pairs) > len(dict(pairs))
+
+    left_out = {*VARYING_OPTIONS, "graph", "algorithm", "allreduce_backend"}
+    if {values.get("compression") for values in options} <= {"none", "int4"}:
+        left_out.add("compression")
+    # A recipe fits the base rate to each graph, so that the peak stays the same.
+    peaks = [peak_learning_rate(run) for run in runs]
+    if all(peaks) and not differs("lr.base", (f"{peak:.9g}" for peak in peaks)):
+        left_out.add("lr.base")
+    return [key for key in options[0] if key not in left_out and differs(key, (values.get(key) for values in options))]
 
 
 def label_at_any_scale(run: Run) -> str:

@@ -6,11 +6,15 @@ import statistics
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import date
 from typing import Any, NamedTuple
 
-from hvd_gossip.comm.runtime.world import World
+import torch
 
-__all__ = ["MIN_TURN_SECONDS", "Candidate", "Result", "Timing", "measure"]
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.utils.cores import processor_name, usable_cores
+
+__all__ = ["MIN_TURN_SECONDS", "Candidate", "Result", "Timing", "machine", "measure"]
 
 MIN_TURN_SECONDS = 0.01
 """What is quicker than this is repeated within a turn."""
@@ -140,3 +144,8 @@ def run_turn(world: World, candidate: Candidate, count: int) -> float:
         candidate.run()
     candidate.wait()
     return max(world.allgather((time.perf_counter() - begin) / count))
+
+
+def machine() -> str:
+    """Return the date, the processor and the version of PyTorch, which belong to a published figure."""
+    return f"{date.today()}, {usable_cores()} cores of {processor_name()}, torch {torch.__version__}"

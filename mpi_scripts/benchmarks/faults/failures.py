@@ -27,7 +27,8 @@ sys.path.append(str(Path(__file__).parents[3] / "tests" / "jobs"))
 from disturbed_job import SHARED_MEMORY, DisturbedJob, damage, difference, enter_own_namespace, is_unfinished
 from failure_kinds import FAILURES, Failure, System
 from harness import forked_python
-from machine import machine
+
+from hvd_gossip.bench.measure import machine
 
 TRAIN = ("train", "--graph", "star", "--epochs", "6", "--checkpoint_every", "5", "--progress", "none", "--run", "run")
 KILLS_PER_RUN = 4

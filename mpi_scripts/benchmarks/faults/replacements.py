@@ -28,8 +28,8 @@ from typing import Any
 sys.path.append(str(Path(__file__).parents[3] / "tests" / "jobs"))
 
 from harness import forked_python, ranks_of
-from machine import machine
 
+from hvd_gossip.bench.measure import machine
 from hvd_gossip.train.records import log
 
 RANKS, EPOCHS, JOB_SECONDS = 4, 8, 400

@@ -26,7 +26,8 @@ from random import Random
 sys.path.append(str(Path(__file__).parents[3] / "tests" / "jobs"))
 
 from harness import forked_python, ranks_of
-from machine import machine
+
+from hvd_gossip.bench.measure import machine
 
 RANKS, STEPS, JOB_SECONDS = 6, 1500, 100
 METHODS = (

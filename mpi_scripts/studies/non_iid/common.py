@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import itertools
 from collections.abc import Callable
-from datetime import date
 
 import numpy as np
 import torch
@@ -17,7 +16,6 @@ from hvd_gossip.sim import Simulator
 from hvd_gossip.sim.stack import Stack
 from hvd_gossip.tasks import load
 from hvd_gossip.train.backends.sampling import DirichletSampler
-from hvd_gossip.utils.cores import processor_name, usable_cores
 
 Callback = Callable[[int, Stack], bool]
 """A function that is called after each step with the number of steps and the replicas; True ends the run."""
@@ -114,11 +112,6 @@ def parser_of_runs_to_a_loss(description: str | None) -> argparse.ArgumentParser
     parser.add_argument("--target", type=float, default=0.3, help="mean training loss of the replicas that ends a run")
     parser.add_argument("--max_steps", type=int, default=2000, help="maximum number of steps of a run")
     return parser
-
-
-def machine() -> str:
-    """Return date, processor and version of PyTorch, which belong to published numbers."""
-    return f"{date.today()}, {usable_cores()} cores of {processor_name()}, torch {torch.__version__}"
 
 
 def spread(values: list[float], scale: float = 1.0, digits: int = 2) -> str:

@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from common import machine
 from torch import Tensor, nn
 
+from hvd_gossip.bench.measure import machine
 from hvd_gossip.graphs import ring
 from hvd_gossip.sim import Simulator
 from hvd_gossip.utils.plotting import MARKERS, new_figure, style

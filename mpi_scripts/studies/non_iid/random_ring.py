@@ -12,8 +12,9 @@ import argparse
 from pathlib import Path
 
 import torch
-from common import Digits, machine, parser_of_runs_to_a_loss, spread, train
+from common import Digits, parser_of_runs_to_a_loss, spread, train
 
+from hvd_gossip.bench.measure import machine
 from hvd_gossip.sim.stack import Stack
 from hvd_gossip.utils.plotting import MARKERS, new_figure, style
 

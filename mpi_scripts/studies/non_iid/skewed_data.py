@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
-from common import Digits, machine, spread, train
+from common import Digits, spread, train
 
+from hvd_gossip.bench.measure import machine
 from hvd_gossip.dbench.tuning import local_search
 from hvd_gossip.sim.stack import Stack
 from hvd_gossip.utils.plotting import new_figure, style

@@ -71,6 +71,15 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ("a1960bc", "default"),
         ("a1960bc", "fresh"),
         ("a1960bc", "corrected"),
+        ("5ac94a4", "default"),
+        ("5ac94a4", "clipped"),
+        ("5ac94a4", "scaled_ada"),
+        ("5ac94a4", "ada_adamw"),
+        ("5ac94a4", "own_recipe"),
+        ("5ac94a4", "adamw_delayed"),
+        pytest.param("5ac94a4", "mean", marks=pytest.mark.exhaustive),
+        pytest.param("5ac94a4", "fresh", marks=pytest.mark.exhaustive),
+        pytest.param("5ac94a4", "corrected", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "default", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "adamw_delayed", marks=pytest.mark.exhaustive),
         pytest.param("675540c", "int4", marks=pytest.mark.exhaustive),
@@ -120,12 +129,13 @@ def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(train, 
     assert resumed[-1]["loss"] < 1.05 * then["loss"]
 
 
-@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc"])
+@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc", "5ac94a4"])
 def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
-    # This run has another task.
+    # These runs have other tasks.
     expected.pop("scaled_ada", None)
+    expected.pop("own_recipe", None)
     shown = cli(0, "report", *(folder / name for name in expected)).check().out
     for name, run in expected.items():
         # Later expectations do not repeat the last stored record.
@@ -236,7 +246,9 @@ def test_the_hook_continues_4_bit_means_without_a_bound(torchrun):
     assert json.loads(job.out) == pytest.approx(expected, abs=0.002)
 
 
-@pytest.mark.parametrize(("commit", "tolerance"), [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4)])
+@pytest.mark.parametrize(
+    ("commit", "tolerance"), [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4), ("5ac94a4", 1e-4)]
+)
 def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path, commit, tolerance):
     stored = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((stored / "expected.json").read_text())["elastic"]
@@ -273,11 +285,17 @@ def test_a_script_continues_the_few_bit_gossip_of_release_0_6(run):
         assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
 
 
+@pytest.mark.parametrize("name", ["script", "few_bits", "ring"])
+def test_a_script_continues_its_states_of_release_0_7(run, name):
+    # With the momentum correction, which a new optimizer on a ring gets, the parameters would differ by more.
+    check_stored_script(run, "5ac94a4", [], 2e-6, name)
+
+
 def test_a_sharded_script_continues_4_bit_means_with_an_error_bound(run):
     check_sharded_script(run, "675540c", [], 1e-4)
 
 
-@pytest.mark.parametrize("commit", ["675540c", "a1960bc"])
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4"])
 def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["hook"]
@@ -285,7 +303,7 @@ def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
     assert json.loads(job.out) == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.parametrize("commit", ["675540c", "a1960bc"])
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4"])
 def test_a_balanced_loader_continues_its_stored_epoch(run, commit):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["loader"]

@@ -43,6 +43,21 @@ def test_a_run_resumed_within_an_epoch_equals_the_undisturbed_one(train, tmp_pat
     assert_same_run(run, tmp_path / "whole")
 
 
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("method", [[], ["--graph", "ring"]], ids=str)
+def test_a_run_resumed_after_the_last_step_of_an_epoch_records_it_in_full(train, tmp_path, method):
+    options = [*SMALL, *method, "--epochs", "2", "--steps_per_epoch", "10", "--checkpoint_every", "10"]
+    options += ["--optimizer.name", "adamw", "--lr.base", "0.001", "--keep_checkpoints", "9"]
+    train(2, *options, "--run", tmp_path / "whole").check()
+    run = shutil.copytree(tmp_path / "whole", tmp_path / "run")
+    for checkpoint in (run / "checkpoints").iterdir():
+        if checkpoint.name != "epoch_00000_step_00000010":
+            shutil.rmtree(checkpoint)
+    assert "and 10 steps of the next one" in train(2, *options, "--run", run).check().out
+    assert all("gain" in record for record in records(run))
+    assert records(run) == records(tmp_path / "whole")
+
+
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])

@@ -87,6 +87,24 @@ class FeedbackState:
     delayed_steps: int = 0
     bits_sum: int = 0
 
+    def take_summary(self, may_delay: bool) -> dict[str, Any]:
+        """Return the means over the counted steps, and begin to count anew."""
+        steps = self.counted_steps
+        entries: dict[str, Any] = {"gain": self.gain_sum / steps} if steps else {}
+        if self.group_steps:
+            entries["group_size"] = sum(size * count for size, count in self.group_steps.items()) / steps
+            entries["group_steps"] = {str(size): count for size, count in sorted(self.group_steps.items())}
+            entries["excess_loss"] = self.excess_sum / steps
+        if self.bits_sum:
+            entries["bits"] = self.bits_sum / steps
+        if may_delay and steps:
+            entries["delayed_part"] = self.delayed_steps / steps
+        self.counted_steps = 0
+        self.gain_sum = self.excess_sum = 0.0
+        self.group_steps = {}
+        self.delayed_steps = self.bits_sum = 0
+        return entries
+
 
 class Feedback:
     """Measure the replicas, scale their updates by the gain, and let a controller choose their groups.
@@ -454,22 +472,7 @@ class Feedback:
 
     def summary(self) -> dict[str, Any]:
         """Return the means over the steps since the last call, as entries of a record."""
-        state = self.state
-        steps = state.counted_steps
-        entries: dict[str, Any] = {"gain": state.gain_sum / steps} if steps else {}
-        if state.group_steps:
-            entries["group_size"] = sum(size * count for size, count in state.group_steps.items()) / steps
-            entries["group_steps"] = {str(size): count for size, count in sorted(state.group_steps.items())}
-            entries["excess_loss"] = state.excess_sum / steps
-        if state.bits_sum:
-            entries["bits"] = state.bits_sum / steps
-        if self.may_delay and steps:
-            entries["delayed_part"] = state.delayed_steps / steps
-        state.counted_steps = 0
-        state.gain_sum = state.excess_sum = 0.0
-        state.group_steps = {}
-        state.delayed_steps = state.bits_sum = 0
-        return entries
+        return self.state.take_summary(self.may_delay)
 
     def resize(self, size: int, means: BackgroundMeans, cycle: GroupCycle | None) -> None:
         """Go on with another number of replicas, which can form these groups; measurements begin anew."""

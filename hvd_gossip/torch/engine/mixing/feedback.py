@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
 import torch
 
-from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
+from hvd_gossip.algorithms.feedback.loop import Feedback, FeedbackState, initial_state
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
@@ -116,6 +117,15 @@ class RankFeedback(Feedback):
         else:
             self._loaded = state
             self._wants_meeting = True
+
+    def summary(self) -> dict[str, Any]:
+        if self._loaded is None:
+            return super().summary()
+        # A run may resume after an epoch's last step, and record that epoch before the state has taken effect.
+        loop = FeedbackState(**self._loaded["loop"])
+        entries = loop.take_summary(self.may_delay)
+        self._loaded = {**self._loaded, "loop": asdict(loop)}
+        return entries
 
     def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
         """Probe a backward pass if the next step may be measured. A loaded state decides that only in the step."""

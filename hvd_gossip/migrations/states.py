@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ __all__ = [
     "has_narrow_layout",
     "regroup_optimizer",
     "stack_optimizer_states",
+    "stored_gain_cap",
     "unnamed_parameters",
     "unstack_optimizers",
     "upgrade_counters",
@@ -43,6 +45,11 @@ def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
     renamed = {COUNTERS.get(key, key): value for key, value in state.items()}
     # D-PSGD was the default of the releases that saved no method.
     return {"method": "dpsgd", **renamed} if state else {}
+
+
+def stored_gain_cap(feedback: Mapping[str, Any]) -> dict[str, float]:
+    """Return the cap of a feedback loop. Up to 0.7.0 it had none, and its pending measurements lack the loss."""
+    return feedback.get("gain_cap", {"value": math.inf, "progress": math.inf})
 
 
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -295,6 +295,17 @@ def test_all_shards_clip_by_the_factor_of_the_mean_gradient(here, mesh, replicat
     torch.testing.assert_close(here.bcast(results[0]), here.bcast(results[1]))
 
 
+def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated):
+    model = sharded(mesh)
+    optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.2), graph="ring:weights=lazy")
+    caps = []
+    for step in range(30):
+        train(here, model, optimizer, [step])
+        caps.append(optimizer.gossip.feedback.gain_cap.value)
+    assert min(caps) < 1.2
+    assert all(other == caps for other in here.allgather(caps))
+
+
 @pytest.mark.parametrize("options", [{"graph": "complete"}, {}, {"compression": "int4"}], ids=str)
 def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh, options):
     model = sharded(mesh)

@@ -200,6 +200,39 @@ def test_a_state_of_the_papers_dpsgd_continues_on_a_graph(name, options):
     assert resumed.gossip.step_count == 8
 
 
+def test_the_cap_of_the_gain_is_that_of_the_simulator_and_is_resumed():
+    def adamw(parameters):
+        return torch.optim.AdamW(parameters, lr=1.0)
+
+    graph = "ring:weights=lazy"
+    sim = Simulator(build_model(), hvd.size(), adamw, loss, graph=graph)
+    for step in range(10):
+        sim.step(batch(step, hvd.size()))
+    model = build_model()
+    state = None
+    for steps in (range(6), range(6, 10)):
+        optimizer = hvd.DistributedOptimizer(adamw(model.parameters()), graph=graph)
+        if state:
+            optimizer.load_state_dict(state)
+        train(model, optimizer, steps, lambda *_: None)
+        state = copy.deepcopy(optimizer.state_dict())
+    torch.testing.assert_close(flat(model), flat(sim.stack.replica(hvd.rank())))
+    assert hvd.size() < 4 or optimizer.gossip.feedback.gain_cap.value < 0.9 * hvd.size() ** 0.5
+
+
+class SignSGD(torch.optim.Optimizer):
+    """Like transformers' Adafactor, it chooses its own learning rate."""
+
+    def __init__(self, parameters, weight_decay=0.0):
+        super().__init__(parameters, {"lr": None, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter -= 0.01 * (parameter.grad.sign() + group["weight_decay"] * parameter)
+
+
 def test_adams_squares_arrive_a_step_late_on_a_graph():
     model, optimizer = build("adamw", graph="ring")
     train(model, optimizer, range(3))

@@ -113,6 +113,34 @@ def test_adamw_ends_within_two_percent_of_allreduce(options, clip_norm):
         assert loss_of(train(16, adamw, 80, clip_norm=clip_norm, **options)) < 1.02 * expected
 
 
+def regression_loss(knows_loss=True, **options):
+    """Return the test loss of a regression at the learning rate that suits allreduce."""
+    steps = 200
+    torch.manual_seed(0)
+    inputs = torch.randn(steps + 8, 16, 16, 4)
+    targets = (inputs[..., :1] * inputs[..., 1:2]).tanh() + 0.1 * torch.randn(steps + 8, 16, 16, 1)
+    model = nn.Sequential(nn.Linear(4, 32), nn.Tanh(), nn.Linear(32, 1))
+
+    def loss(model, inputs, targets):
+        error = nn.functional.mse_loss(model(inputs), targets)
+        return error if knows_loss else error - error.detach()
+
+    sim = Simulator(model, 16, partial(optim.AdamW, lr=0.2), loss, **options)
+    scheduler = optim.lr_scheduler.CosineAnnealingLR(sim.optimizer, steps)
+    for batch in zip(inputs[:steps], targets[:steps], strict=True):
+        sim.step(batch)
+        scheduler.step()
+    return nn.functional.mse_loss(sim.stack.averaged()(inputs[steps:]), targets[steps:]).item()
+
+
+@pytest.mark.parametrize("knows_loss", [True, False])
+@pytest.mark.parametrize("graph", ["random_ring", "ring"])
+def test_the_gain_does_not_ruin_a_regression_on_a_sparse_graph(graph, knows_loss):
+    assert regression_loss(knows_loss, graph=graph) < 1.05 * regression_loss(graph=graph, algorithm="dpsgd:gain=false")
+
+
+
+
 @pytest.mark.parametrize("kind", ["noise", "constant", "rank one", "equal layers", "one spike"])
 def test_a_sketch_keeps_the_norm_of_structured_gradients(kind, monkeypatch):
     monkeypatch.setattr(clipping, "CHUNK", 1 << 16)

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
 from hvd_gossip.algorithms.feedback.delays import ALARM, DELAY_WEIGHT
+from hvd_gossip.algorithms.feedback.gain import PROGRESS_DECAY
 from hvd_gossip.algorithms.feedback.ladders import BitLadder, Ladder
 
 __all__ = ["Controller", "Groups", "Plan"]
@@ -26,8 +27,6 @@ LOSS_EXPONENT = 1.5
 """The limit shrinks faster than the loss, because regressions with small losses have proved the most sensitive."""
 LOSS_DECAY = 0.8
 """Per step, of the running mean of the loss."""
-PROGRESS_DECAY = 0.995
-"""Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
 LAG = 2
 """Steps from a measurement to its use."""
 DELAYED_LAG = 4

@@ -8,18 +8,22 @@ If each replica clips its own gradient, the mean of these shrinks as the noise g
 keeps its length. Averages over time then lag behind. So g stands for the gradient minus the mean momentum there, which
 leaves out the large common part of the first steps; the floors of the second moments account for that part.
 
+Longer steps also drive the replicas apart, and a sparse graph cannot always pull them back. On a graph, all gains are
+therefore capped. The cap falls while the excess loss is a large part of the training loss, and otherwise rises.
+
 Source: Johnson et al., AdaScale SGD: A User-Friendly Algorithm for Distributed Training (2020), arXiv:2007.05105, uses
 the same ratio to scale the learning rate of centralized SGD.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
-__all__ = ["TOLERANCE", "Gains"]
+__all__ = ["PROGRESS_DECAY", "TOLERANCE", "GainCap", "Gains"]
 
 DECAY = 0.99
 """Per step, of the running means."""
@@ -31,6 +35,50 @@ CLIPPED_POWER = 1.0
 power that stayed high would make some models unstable near their highest learning rate."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
+MAX_EXCESS = 0.05
+"""The cap falls while the excess loss is above this fraction of the training loss."""
+CAP_FALL = 0.85
+CAP_RISE = 1.05
+"""Per step. The cap has to fall faster than an unstable direction grows."""
+PROGRESS_DECAY = 0.995
+"""Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
+LOSS_PER_PROGRESS = 0.06
+"""Where the loss is not known, as in the replays of a CUDA graph, this multiple of its recent decrease stands in."""
+
+
+@dataclass
+class GainCap:
+    """The largest gain that a graph allows.
+
+    Attributes:
+        value: the cap.
+        progress: the recent decrease of the loss.
+
+    Example:
+        >>> cap = GainCap()
+        >>> cap.update(excess=0.5, loss=1.0, decrease=0.0, steps=1, replicas=16)
+        >>> cap.value
+        3.4
+    """
+
+    value: float = math.inf
+    progress: float = 0.0
+
+    def update(self, excess: float, loss: float, decrease: float, steps: int, replicas: int) -> None:
+        """Take a measurement into account.
+
+        Args:
+            excess: the excess loss.
+            loss: the mean magnitude of the replicas' losses, or 0 if it is not known.
+            decrease: of the loss of the mean model in that step, to first order.
+            steps: the number of steps that the measurement stands for.
+            replicas: their number.
+        """
+        self.progress = PROGRESS_DECAY**steps * self.progress + steps * decrease
+        scale = loss or LOSS_PER_PROGRESS * abs(self.progress)
+        factor = CAP_FALL if excess > MAX_EXCESS * scale else CAP_RISE
+        highest = replicas**0.5
+        self.value = min(max(1.0, min(self.value, highest) * factor**steps), highest)
 
 
 @dataclass
@@ -68,6 +116,7 @@ class Gains:
         replicas: int,
         has_floors: bool = False,
         is_clipped: bool = False,
+        cap: float = math.inf,
     ) -> None:
         """Take a measurement into account.
 
@@ -79,6 +128,7 @@ class Gains:
             replicas: their number.
             has_floors: whether the shared squares have floors.
             is_clipped: whether the replicas clip their own gradients.
+            cap: the largest gain.
         """
         self.extend(positions[-1] + 1)
         moments = np.array([self.moments[position] for position in positions])
@@ -88,7 +138,7 @@ class Gains:
         ratios = local / np.maximum(mean, 1e-150)
         # Independent noise gives sqrt(n). More is measured only where the gradients of the replicas cancel out.
         powers = POWER_WITH_FLOORS + is_clipped * CLIPPED_POWER * (1 - moments[:, 2]) if has_floors else 1
-        gains = np.clip(ratios**powers, 1, replicas**0.5)
+        gains = np.clip(ratios**powers, 1, min(cap, replicas**0.5))
         gains[gains < 1 + TOLERANCE] = 1
         for position, gain, row in zip(positions, gains.tolist(), moments.tolist(), strict=True):
             self.values[position] = gain

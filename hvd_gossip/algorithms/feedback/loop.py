@@ -6,6 +6,7 @@ In some steps the replicas are measured. A few steps later, all ranks derive the
 from __future__ import annotations
 
 import copy
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -20,13 +21,14 @@ from hvd_gossip.algorithms.feedback.anchor import AnchoredAverages
 from hvd_gossip.algorithms.feedback.averages import Averages, GroupAverages
 from hvd_gossip.algorithms.feedback.clipping import Clipping
 from hvd_gossip.algorithms.feedback.controller import LAG, Controller
-from hvd_gossip.algorithms.feedback.gain import Gains
+from hvd_gossip.algorithms.feedback.gain import GainCap, Gains
 from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, correction_factors
 from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Momenta
 from hvd_gossip.algorithms.feedback.second_moments import Floors, SecondMoments
 from hvd_gossip.algorithms.feedback.trained import Block, Trained, trained_parameters
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.seeds import hash64
+from hvd_gossip.migrations.states import stored_gain_cap
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
@@ -124,6 +126,7 @@ class Feedback:
         controller: chooses the groups, or is None if only the gain is applied.
         averages: carries out the controller's plans.
         second_moments: shares the squared gradients.
+        gain_cap: the largest gain that the graph allows at present.
         traffic: the data that one rank has sent for measurements.
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
@@ -141,6 +144,7 @@ class Feedback:
         self.measurements = self._new_measurements(means, is_asynchronous)
         self.state = FeedbackState()
         self.gains = Gains()
+        self.gain_cap = GainCap()
         self.clipping = Clipping()
         self.traffic = Traffic()
         self.trained_ids: Collection[int] | None = None
@@ -148,6 +152,7 @@ class Feedback:
         self.loss: Tensor | None = None
         self.updated: dict[int, np.ndarray] = {}
         self._uses_gain = False
+        self._caps_gain = False
         self._may_delay_squares = False
         self._share = 0.0
         self._shrinkage: Tensor | None = None
@@ -159,6 +164,8 @@ class Feedback:
         """Serve an algorithm from the next step on. The gains of an earlier one remain valid."""
         self.is_coupled = algorithm.chooses_groups or algorithm.capabilities.averages_every_step
         self._uses_gain = bool(algorithm.uses_gain)
+        # A controller answers a large excess loss with larger groups instead.
+        self._caps_gain = not controller and (self.is_coupled or algorithm.capabilities.streams)
         # An average that begins a step would have to wait for the squares, or they for it.
         self._may_delay_squares = not algorithm.capabilities.overlaps_backward
         self.averages.reset()
@@ -230,6 +237,11 @@ class Feedback:
             return True
         is_busy = self.measurements.is_asynchronous and self.measurements.pending
         return self.state.step >= self.state.due and not is_busy
+
+    @property
+    def needs_loss(self) -> bool:
+        """Whether the excess loss of an optimizer with a gain is compared with the training loss."""
+        return self._uses_gain and (self._caps_gain or bool(self.controller))
 
     @property
     def _nodes(self) -> tuple[int, ...]:
@@ -412,7 +424,7 @@ class Feedback:
     def _start_sum(self, measurement: Measurement) -> None:
         step = self.state.step
         numbers = []
-        if self.controller and measurement.epsilons:
+        if self.needs_loss and measurement.epsilons:
             numbers.append(self.loss)
         if measurement.reports_jumps:
             numbers.append(self.averages.report(step))
@@ -457,12 +469,15 @@ class Feedback:
         has_floors = self.second_moments.has_floors
         # A clipped step that was sampled without the momenta would dominate the running means for long.
         lacks_momenta = has_floors and estimates.shrinkage < CLIPPED and not measurement.has_momenta
+        if self._caps_gain and measurement.epsilons:
+            self.gain_cap.update(state.excess, estimates.loss, estimates.decrease, steps, self.size)
         if measurement.epsilons and not lacks_momenta:
             by_update = np.array(measurement.by_update)
             squares = np.where(by_update[:, None], estimates.updates, estimates.deviations)
             epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
             is_clipped = measurement.has_momenta
-            self.gains.update(measurement.positions, squares, epsilons, steps, self.size, has_floors, is_clipped)
+            cap = self.gain_cap.value if self._caps_gain else math.inf
+            self.gains.update(measurement.positions, squares, epsilons, steps, self.size, has_floors, is_clipped, cap)
         if self.controller:
             if estimates.shrinkage < 1:
                 self.controller.require_precision()
@@ -491,6 +506,7 @@ class Feedback:
             "size": self.size,
             "loop": asdict(self.state),
             "gains": asdict(self.gains),
+            "gain_cap": asdict(self.gain_cap),
             "clipping": asdict(self.clipping),
             "controller": self.controller.state_dict() if self.controller else None,
             "squares": self.second_moments.state_dict(),
@@ -505,6 +521,7 @@ class Feedback:
             state = initial_state(self.size) | {name: state[name] for name in ("loop", "controller", "partial")}
         self.state = FeedbackState(**copy.deepcopy(state["loop"]))
         self.gains = Gains(**copy.deepcopy(state["gains"]))
+        self.gain_cap = GainCap(**stored_gain_cap(state))
         self.clipping = Clipping(**state["clipping"])
         self.measurements.load_state_dict(state)
         if self.measurements.is_asynchronous:
@@ -527,4 +544,5 @@ def estimates_of(measurement: Measurement, mean: np.ndarray) -> statistics.Estim
 def initial_state(size: int) -> dict[str, Any]:
     """Return the state of the loop of so many replicas before the first step."""
     empty: dict[str, Any] = {"clipping": {}, "controller": None, "pending": [], "partial": None}
-    return {"size": size, "loop": asdict(FeedbackState()), "gains": asdict(Gains()), **empty}
+    gains = {"gains": asdict(Gains()), "gain_cap": asdict(GainCap())}
+    return {"size": size, "loop": asdict(FeedbackState()), **gains, **empty}

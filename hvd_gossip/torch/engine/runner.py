@@ -244,7 +244,7 @@ class OptimizerRunner:
         self.gradient_probe.clips = []
         if self._running == self.method:
             self.engine.after_backward()
-        elif self.algorithm.chooses_groups:
+        elif self.method.has_feedback:
             self.gradient_probe.take_loss(self.optimizer)
 
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:

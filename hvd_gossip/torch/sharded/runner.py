@@ -14,7 +14,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
-from hvd_gossip.algorithms.feedback.measurements import Measurements, Take
+from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Take
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
@@ -100,6 +100,17 @@ class ShardedFeedback(RankFeedback):
 
     def _new_measurements(self, means: BackgroundMeans, is_asynchronous: bool) -> Measurements:
         return ShardedMeasurements(self._sharding, means, is_asynchronous)
+
+    def _start_sum(self, measurement: Measurement) -> None:
+        if self.needs_loss and measurement.epsilons:
+            # Each shard has its own batch, but all of them have to take the same decisions.
+            mesh = self._sharding.mesh
+            total = torch.zeros((), device=mesh.device_type)
+            if self.loss is not None:
+                total += self.loss.to(total.device)
+            dist.all_reduce(total, group=mesh.get_group())
+            self.loss = total / mesh.size()
+        super()._start_sum(measurement)
 
 
 class ShardedProbe(GradientProbe):

@@ -129,7 +129,7 @@ class RankFeedback(Feedback):
 
     def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
         """Probe a backward pass if the next step may be measured. A loaded state decides that only in the step."""
-        if self.controller and self._uses_gain and (self.is_measured or self._loaded is not None):
+        if self.needs_loss and (self.is_measured or self._loaded is not None):
             self._probe.take_loss(optimizer)
 
     def end_step(self, blocks: int = 1) -> None:
@@ -202,7 +202,8 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     anchor = state.get("anchor") or {}
     counters = [bool(squares.get("delayed") or "packed" in squares), anchor.get("restarts"), anchor.get("wants_exact")]
     tensors = [*anchor.get("vectors", ()), *anchor.get("sizes", ())]
-    return [loop, pending, state["controller"], state["gains"], state["clipping"], counters, checksums(tensors)]
+    gains = [state["gains"], state.get("gain_cap"), state["clipping"]]
+    return [loop, pending, state["controller"], gains, counters, checksums(tensors)]
 
 
 @contextmanager

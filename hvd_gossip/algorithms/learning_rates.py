@@ -7,7 +7,21 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-__all__ = ["divide_by_rate", "max_rate"]
+__all__ = ["divide_by_rate", "max_rate", "rates_by_parameter"]
+
+
+def rates_by_parameter(optimizer: torch.optim.Optimizer) -> dict[int, float]:
+    """Return the learning rates by the ids of the parameters.
+
+    Raises:
+        ValueError: a parameter group has none.
+    """
+    if any(group.get("lr") is None for group in optimizer.param_groups):
+        raise ValueError(
+            f"This algorithm needs the learning rate, but a parameter group of {type(optimizer).__name__} has none. "
+            "Set lr, or use another algorithm."
+        )
+    return {id(p): float(group["lr"]) for group in optimizer.param_groups for p in group["params"]}
 
 
 def divide_by_rate(values: Tensor, rate: float | Tensor, default: Tensor) -> Tensor:

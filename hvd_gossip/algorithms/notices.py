@@ -18,7 +18,7 @@ from hvd_gossip.mixing.dtypes import INT4
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["check_drift", "describe_method", "how_to_gossip", "warn_of_short_steps"]
+__all__ = ["check_drift", "describe_method", "how_to_gossip", "missing_rule", "warn_of_short_steps"]
 
 DECLARE_RULE = "set optimizer.normalizes_gradients to whether it normalizes them as Adam does"
 
@@ -101,6 +101,16 @@ def describe_gain(method: Method, optimizer: torch.optim.Optimizer) -> str:
     return (
         f"updates of {name} are not scaled (if it normalizes gradients as Adam does, set "
         "optimizer.normalizes_gradients = True)"
+    )
+
+
+def missing_rule(optimizer: torch.optim.Optimizer) -> str | None:
+    """Return an error message if it is not known how to give an optimizer allreduce's step sizes."""
+    if optimizer_kinds.normalizes(optimizer) or optimizer_kinds.is_linear(optimizer):
+        return None
+    return (
+        f"This method needs to know whether {type(optimizer).__name__} normalizes gradients, as Adam does. Set "
+        "optimizer.normalizes_gradients to True or False, or use algorithm 'mean' or 'dpsgd'."
     )
 
 

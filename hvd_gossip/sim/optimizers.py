@@ -19,6 +19,7 @@ from torch import Tensor, nn, optim
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.algorithms.learning_rates import rates_by_parameter
 from hvd_gossip.algorithms.optimizer_state import StateTensors, is_elementwise, state_tensors
 from hvd_gossip.migrations.states import regroup_optimizer, unstack_optimizers
 from hvd_gossip.sim.gradients import Gradients
@@ -228,7 +229,7 @@ class LocalOptimizers:
 
     def learning_rates(self) -> LearningRates:
         """Return the learning rates: a number for each buffer, or a vector where its parameters have different ones."""
-        rates = {id(p): float(group["lr"]) for group in self.lead.param_groups for p in group["params"]}
+        rates = rates_by_parameter(self.lead)
         return self.stack.layout.spread([rates[key] for key in self._index])
 
     def _numbers(self) -> list[list[int]]:

@@ -19,7 +19,7 @@ from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
 from hvd_gossip.algorithms.feedback.second_moments import real
 from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.method_choice import Request, choose_method, method_to_continue
-from hvd_gossip.algorithms.notices import check_drift, describe_method, warn_of_short_steps
+from hvd_gossip.algorithms.notices import check_drift, describe_method, missing_rule, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
@@ -283,6 +283,8 @@ class Simulator(Runner):
     def _begin_training(self) -> None:
         """Settle the method, since the script may have set `normalizes_gradients` in the meantime."""
         self._follow_method()
+        if self.algorithm.uses_gain and not self.algorithm.chooses_groups and (problem := missing_rule(self.optimizer)):
+            raise ValueError(problem)
         self._has_stepped = True
         if isinstance(self.algorithm, Fallback):
             logger.info(describe_method(self.method, self.optimizer))

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from hvd_gossip.algorithms.compatibility import requires_closure
-from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule, is_linear, normalizes
+from hvd_gossip.algorithms.notices import missing_rule
 from hvd_gossip.sim.optimizers import OptimizerFactory
 from hvd_gossip.sim.template import Template
 from hvd_gossip.tasks import Recipe, Task
@@ -140,12 +140,8 @@ def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_
     second = local_optimizer(config, task, model, 2 * config.lr.base)
     if rates_of(first) == rates_of(second):
         raise ValueError(f"task {config.task}: optimizer(model, lr) ignores lr. Use it, and set it in Recipe.lr.")
-    has_rule = has_tested_rule(first) or normalizes(first) or is_linear(first)
-    if uses_gain and config.optimizer.name == OWN and not has_rule:
-        raise ValueError(
-            f"task {config.task}: this method needs to know whether {type(first).__name__} normalizes gradients, as "
-            "Adam does. Set optimizer.normalizes_gradients to True or False in the task, or use --algorithm mean."
-        )
+    if uses_gain and config.optimizer.name == OWN and (problem := missing_rule(first)):
+        raise ValueError(f"task {config.task}: {problem}")
     if config.lr.decay == OWN:
         scheduler_of(config, task, first, steps)
         scheduler_of(config, task, second, steps)

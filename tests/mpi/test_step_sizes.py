@@ -233,6 +233,37 @@ class SignSGD(torch.optim.Optimizer):
                 parameter -= 0.01 * (parameter.grad.sign() + group["weight_decay"] * parameter)
 
 
+@pytest.mark.ranks(2, 4, reason="a single rank needs no rule")
+@pytest.mark.parametrize("sets_graph", [False, True])
+def test_a_third_party_optimizer_has_to_declare_its_rule(sets_graph):
+    model = build_model()
+    optimizer = hvd.DistributedOptimizer(SignSGD(model.parameters()), **({} if sets_graph else COMPLETE))
+    if sets_graph:
+        train(model, optimizer, range(1))
+    with pytest.raises(ValueError, match=r"whether SignSGD normalizes .* optimizer\.normalizes_gradients"):
+        optimizer.set_graph("ring") if sets_graph else train(model, optimizer, range(1))
+
+
+def test_a_group_without_a_learning_rate_keeps_its_weight_decay():
+    model = nn.Linear(8, 4, bias=False)
+    nn.init.ones_(model.weight)
+    optimizer = hvd.DistributedOptimizer(SignSGD(model.parameters(), weight_decay=1.0), **COMPLETE)
+    optimizer.normalizes_gradients = True
+    for _ in range(20):
+        # The signs cancel, so the gain is as large as it can be.
+        model.weight.grad = torch.full_like(model.weight, (-1.0) ** hvd.rank() * (hvd.size() > 1))
+        optimizer.step()
+    torch.testing.assert_close(model.weight.detach(), torch.full_like(model.weight, 0.99**20))
+    assert optimizer.param_groups[0]["weight_decay"] == 1
+
+
+@pytest.mark.ranks(2, 4, reason="a single rank takes plain steps")
+def test_an_algorithm_that_needs_the_learning_rate_says_so():
+    model = build_model()
+    with pytest.raises(ValueError, match="needs the learning rate, but a parameter group of SignSGD has none"):
+        train(model, hvd.DistributedOptimizer(SignSGD(model.parameters()), algorithm="dsgd_ac"), range(2))
+
+
 def test_adams_squares_arrive_a_step_late_on_a_graph():
     model, optimizer = build("adamw", graph="ring")
     train(model, optimizer, range(3))

@@ -139,6 +139,17 @@ def test_the_gain_does_not_ruin_a_regression_on_a_sparse_graph(graph, knows_loss
     assert regression_loss(knows_loss, graph=graph) < 1.05 * regression_loss(graph=graph, algorithm="dpsgd:gain=false")
 
 
+def test_adadelta_gets_the_gain():
+    adadelta = partial(optim.Adadelta, lr=1.0)
+    expected = loss_of(train(16, adadelta, 80, algorithm="allreduce"))
+    assert loss_of(train(16, adadelta, 80, graph="random_ring")) < 1.02 * expected
+
+
+def test_the_simulator_asks_for_the_rule_of_an_unknown_optimizer():
+    with pytest.raises(ValueError, match=r"whether Rprop normalizes .* optimizer\.normalizes_gradients"):
+        train(4, optim.Rprop, 1, graph="ring")
+
+
 
 
 @pytest.mark.parametrize("kind", ["noise", "constant", "rank one", "equal layers", "one spike"])

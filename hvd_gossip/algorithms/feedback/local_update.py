@@ -98,6 +98,9 @@ class LocalUpdate:
                 common = sum(own) / len(own)
                 self._lengthen_steps(optimizer, group, common)
                 factors[members] /= common
+            if decay is None and optimizer_kinds.has_decoupled_decay(optimizer, group):
+                # The optimizer chooses its own learning rate, so its decay cannot be told from the rest of the update.
+                self._change_options(group, {"weight_decay": group["weight_decay"] / float(factors[members].mean())})
             if is_large is not None and True in (large := members & is_large & (factors != 1)):
                 self._regroup(optimizer, group, trained.parameters.select(large), factors[large].tolist())
                 factors[large] = 1
@@ -252,7 +255,7 @@ def correction_factors(optimizer: torch.optim.Optimizer, share: float, peak_rate
 def longer_steps(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], factor: float) -> dict[str, Any]:
     """Return the options with which a group takes longer steps, but keeps its weight decay."""
     changes = {"lr": group["lr"] * factor}
-    if group.get("weight_decay") and optimizer_kinds.is_decoupled(optimizer, group):
+    if optimizer_kinds.has_decoupled_decay(optimizer, group):
         changes["weight_decay"] = group["weight_decay"] / factor
     return changes
 

@@ -17,6 +17,7 @@ __all__ = [
     "coupled_decay",
     "decay_factor",
     "epsilon",
+    "has_decoupled_decay",
     "has_momentum",
     "has_second_moments",
     "has_tested_rule",
@@ -40,7 +41,7 @@ def classes(*names: str) -> tuple[type, ...]:
 
 ADAM = classes("Adam", "AdamW", "NAdam", "RAdam")
 MUON = classes("Muon")
-NORMALIZING = (*ADAM, *MUON, *classes("Adamax", "SparseAdam", "RMSprop", "Adagrad", "Adafactor"))
+NORMALIZING = (*ADAM, *MUON, *classes("Adadelta", "Adamax", "SparseAdam", "RMSprop", "Adagrad", "Adafactor"))
 """Their updates stay the same when all gradients are multiplied by a constant."""
 LINEAR = classes("SGD", "ASGD")
 """The mean of their local updates is the update for the mean gradient."""
@@ -62,7 +63,7 @@ def has_tested_rule(optimizer: optim.Optimizer) -> bool:
     inner = getattr(optimizer, "optimizer", None)
     if packages & {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"} and inner is not None:
         return has_tested_rule(inner)
-    # The denominators of Adamax and SparseAdam cannot be shared, so rare gradients would move the model too little.
+    # The denominators of Adadelta, Adamax and SparseAdam cannot be shared, so rare gradients would move too little.
     return isinstance(optimizer, WITH_SECOND_MOMENTS + MUON + LINEAR) and not has_custom_step(optimizer)
 
 
@@ -103,9 +104,14 @@ def is_decoupled(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> bool:
     return group.get("decoupled_weight_decay", is_declared or isinstance(optimizer, ALWAYS_DECOUPLED))
 
 
+def has_decoupled_decay(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> bool:
+    """Return whether a group has a weight decay that multiplies the parameters."""
+    return bool(group.get("weight_decay")) and is_decoupled(optimizer, group)
+
+
 def decay_factor(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> float | Tensor | None:
-    """Return what decoupled weight decay multiplies the parameters of a group by, or None if there is no such decay."""
-    if not is_decoupled(optimizer, group) or not group.get("weight_decay"):
+    """Return what decoupled weight decay multiplies the parameters of a group by, or None if no factor is known."""
+    if not has_decoupled_decay(optimizer, group) or group.get("lr") is None:
         return None
     return 1 - group["lr"] * group["weight_decay"]
 

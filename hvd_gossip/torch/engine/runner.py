@@ -15,7 +15,7 @@ from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import is_named
 from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.method_choice import Method, stored_name
-from hvd_gossip.algorithms.notices import describe_method, warn_of_short_steps
+from hvd_gossip.algorithms.notices import describe_method, missing_rule, warn_of_short_steps
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
 from hvd_gossip.comm.collectives.joined_steps import (
@@ -26,6 +26,7 @@ from hvd_gossip.comm.collectives.joined_steps import (
 )
 from hvd_gossip.comm.collectives.process_set import coordinator_of, global_process_set
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
@@ -335,6 +336,8 @@ class OptimizerRunner:
         choice = self._choice.with_graph(graph)
         method = choice.method(self.user_optimizer)
         self._check_switch(method)
+        if self.step_count:
+            self._check_optimizer(method)
         self.engine.cancel_pending()
         self.mixers.set_graph(graph, method.algorithm, self.engine.set_schedule)
         self._choice = choice
@@ -350,6 +353,7 @@ class OptimizerRunner:
             self._choice = self._choice.agreed(self._world, self.user_optimizer)
             self._awaits_agreement = False
         self._choose_method()
+        self._check_optimizer(self.method)
         self.mixers.settle(self.step_count, self.engine.set_schedule)
         self._is_settled = True
 
@@ -366,6 +370,12 @@ class OptimizerRunner:
     def _check_switch(self, method: Method) -> None:
         if self.requested_algorithm.centralized and not method.algorithm.centralized:
             self.check_gossip(method.algorithm)
+
+    def _check_optimizer(self, method: Method) -> None:
+        """Check that a method with a graph has a rule for the optimizer. A script may declare one until it steps."""
+        needs_rule = self._world.size > 1 and method.algorithm.uses_gain and not method.algorithm.chooses_groups
+        if needs_rule and (problem := missing_rule(self.user_optimizer)):
+            raise collective_error(problem)
 
     def _set_method(self, method: Method) -> None:
         self.method = method

@@ -41,6 +41,8 @@ class Lion(optim.Optimizer):
     Source: Chen et al., Symbolic Discovery of Optimization Algorithms (2023), arXiv:2302.06675.
     """
 
+    normalizes_gradients = True
+
     def __init__(self, params: Iterable[nn.Parameter], lr: float, betas: tuple[float, float] = (0.9, 0.99)) -> None:
         super().__init__(params, {"lr": lr, "betas": betas})
 

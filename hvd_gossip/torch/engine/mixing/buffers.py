@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import LearningRates
+from hvd_gossip.algorithms.learning_rates import rates_by_parameter
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.migrations.states import has_narrow_layout
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -76,7 +77,7 @@ class ParameterBuffers:
 
     def learning_rates(self) -> LearningRates:
         """Return the learning rate of each buffer."""
-        rates = {id(p): float(group["lr"]) for group in self.parameters.optimizer.param_groups for p in group["params"]}
+        rates = rates_by_parameter(self.parameters.optimizer)
         return self.flat.spread([rates[id(p)] for p in self.parameters.tensors])
 
     def state_tensors(self) -> StateTensors:

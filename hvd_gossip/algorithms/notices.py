@@ -95,7 +95,7 @@ def describe_gain(method: Method, optimizer: torch.optim.Optimizer) -> str:
     if optimizer_kinds.normalizes(optimizer):
         return f"updates of {name} are scaled to the length that allreduce would give"
     if method.shares_clipping:
-        return f"updates of {name} need no scaling, and any clip_grad_norm_ acts on the mean gradient"
+        return f"updates of {name} need no scaling, and clip_grad_norm_ applies the factor of the mean gradient"
     if optimizer_kinds.is_linear(optimizer):
         return f"updates of {name} are scaled only if gradients are clipped"
     return (

@@ -5,6 +5,9 @@ do the same. Keeping the gradients to check this would take a copy of the model.
 at positions that change from step to step, and the ranks compare their samples only if one of them has seen an edit.
 Clipping by value may touch only a few entries, so a gradient that was edited lately also has its *peak* sampled, which
 is its entry of the largest magnitude.
+
+Replicas that step with their own gradients are held to the same factor. They may also add terms, such as a penalty,
+which differ between them as their parameters do.
 """
 
 from __future__ import annotations
@@ -38,6 +41,10 @@ ROUNDINGS = 4
 """A harmless edit may be off by this multiple of the machine epsilon."""
 NORM_TOLERANCE = 1e-3
 """Ranks with other hardware or thread counts may compute norms of the same mean that differ by this fraction."""
+FACTOR_TOLERANCE = 0.02
+"""The factors of replicas may be off by this fraction, since each call that clips rounds the gradients again."""
+ADDITION_MARGIN = 4
+"""An added term shows only where it lengthens an entry. It may shorten others by this many times as much."""
 
 
 class Sample(NamedTuple):
@@ -81,6 +88,7 @@ class EditCheck:
         # Nothing is known of the script before its first step.
         self._edited = set(self._checked)
         self._alert_until = 0
+        self._largest_addition = 0.0
         self.forget()
 
     def check_only_shards(self, wholes: Mapping[int, Tensor]) -> None:
@@ -136,14 +144,7 @@ class EditCheck:
 
     def find_harmful_edit(self) -> Tensor | None:
         """Return a parameter whose gradient no common factor and mask explain. All ranks call this, and agree."""
-        old = new = np.zeros((len(self._sizes), LENGTH + 1))
-        if self._before is not None:
-            after = self._take(self._before.peaks)
-            new = self._read(after)
-            # A rank may discard its batch by resetting all gradients.
-            old = self._read(self._before) if new.any() else new
-            old[after.sparse] = 0
-            new[self._before.sparse] = 0
+        old, new = self._read_edit()
         lowest, highest = factor_bounds(old, new, self._tolerances * abs(new) + self._tiny)
         removed = np.where(new == 0, np.nan_to_num(abs(old), nan=np.inf), 0)
         values = np.where(np.isfinite(new), new, 0)
@@ -161,6 +162,40 @@ class EditCheck:
         # Equal gradients are their own mean. The script, or a second optimizer, may have averaged them already.
         differs = (tops > -negated_bottoms).any(1, keepdims=True)
         return self._first_of(differs & ((lowest > -negated_highest) | (is_masked & is_kept)))
+
+    def find_own_clipping(self, loss_scale: float) -> Tensor | None:
+        """Return a parameter whose gradient no common factor, mask and added term explain, on all ranks together.
+
+        Args:
+            loss_scale: This rank's gradients have been divided by it since `watch`.
+        """
+        old, new = self._read_edit()
+        is_finite = np.isfinite(old) & np.isfinite(new)
+        old = np.where(is_finite, old / loss_scale, 0)
+        new = np.where(is_finite, new, 0)
+        errors = (self._tolerances + FACTOR_TOLERANCE) * abs(new) + self._tiny
+        lowest, highest = factor_bounds(old, new, errors)
+        # Clipping moves each entry toward zero, and never beyond it.
+        outward = abs(new - new.clip(np.minimum(old, 0), np.maximum(old, 0)))
+        addition = outward[lowest > highest].max(initial=self._largest_addition)
+        (self._largest_addition,) = self._maxima(np.array([addition]))
+        errors += ADDITION_MARGIN * self._largest_addition
+        lowest, highest = factor_bounds(old, np.where(old == 0, 0, new), errors)
+        lowest, negated_highest = np.hsplit(self._maxima(np.column_stack([lowest, -highest])), 2)
+        return self._first_of(lowest > -negated_highest)
+
+    def _read_edit(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the sampled entries as `watch` has found them, and as they are now."""
+        if self._before is None:
+            zeros = np.zeros((len(self._sizes), LENGTH + 1))
+            return zeros, zeros
+        after = self._take(self._before.peaks)
+        new = self._read(after)
+        # A rank may discard its batch by resetting all gradients.
+        old = self._read(self._before) if new.any() else new
+        old[after.sparse] = 0
+        new[self._before.sparse] = 0
+        return old, new
 
     def find_unequal_mean(self) -> Tensor | None:
         """Return a parameter whose gradient differs by more than rounding. All ranks call this, and agree."""

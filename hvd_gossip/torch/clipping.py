@@ -2,6 +2,8 @@
 
 There the backward pass ends with the mean. Ours must not wait for other ranks, so these functions do. Until the
 passes that a script has declared are complete, they stay local, as they do under DDP's `no_sync`.
+
+Ranks that gossip keep their own gradients. With SGD, they clip these by the factor that clips the mean.
 """
 
 from __future__ import annotations
@@ -27,14 +29,19 @@ from hvd_gossip.utils.torch_internals import (
     wrap_gradient_function,
 )
 
-__all__ = ["average_before_clipping"]
+__all__ = ["follow_clipping"]
 
 _runners: weakref.WeakKeyDictionary[OptimizerRunner, None] = weakref.WeakKeyDictionary()
 """In the order of their creation, which is the same on all ranks."""
+_other_norm: Tensor | None = None
+"""The last result of `get_total_norm`, unless that was a 2-norm."""
+
+MIN_READING_LIMIT = 1e6
+"""Gossiping ranks take a call with this limit for a way to read the norm, which one of them may do alone."""
 
 
-def average_before_clipping(runner: OptimizerRunner) -> None:
-    """Let these functions average the gradients of an optimizer, whenever its method is to do so."""
+def follow_clipping(runner: OptimizerRunner) -> None:
+    """Let these functions act on the mean gradient of an optimizer, whenever its method is to do so."""
     _runners[runner] = None
     wrap_functions()
 
@@ -46,17 +53,21 @@ def wrap_functions() -> None:
         wrap_gradient_function(torch.nn.utils.clip_grad_value_, clipping_mean)
         wrap_gradient_function(torch.nn.utils.get_total_norm, measuring_mean)
         call_before_clipping(note_clipping)
+        call_before_clipping(clip_own_gradients)
     with patching("GradScaler.unscale_", "Call optimizer.synchronize() before you unscale gradients"):
         scaler: Any = torch.amp.GradScaler
         scaler.unscale_ = unscaling_mean(scaler.unscale_)
 
 
-def waiting_runners() -> Iterator[OptimizerRunner]:
-    """Yield the runners that have yet to average the gradients of their next step."""
+def runners_in_use() -> Iterator[OptimizerRunner]:
     for runner in list(_runners):
-        is_in_use = not runner.is_shut_down and runner.parameters.optimizer_reference() is not None
-        if is_in_use and runner.backward_passes.await_mean:
+        if not runner.is_shut_down and runner.parameters.optimizer_reference() is not None:
             yield runner
+
+
+def waiting_runners() -> Iterator[OptimizerRunner]:
+    """Return the runners that have yet to average the gradients of their next step."""
+    return (runner for runner in runners_in_use() if runner.backward_passes.await_mean)
 
 
 def average(runner: OptimizerRunner, call: Call) -> None:
@@ -116,6 +127,26 @@ def note_clipping(parameters: Sequence[Tensor], limit: object, norm: Tensor) -> 
             passes.note_local_clipping()
 
 
+def clip_own_gradients(parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> None:
+    """Pass a call of `clip_grads_with_norm_` on to the runners that take allreduce's step sizes."""
+    if not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
+        return
+    for runner in runners_in_use():
+        probe = runner.gradient_probe
+        if not runner.algorithm.uses_gain or not (clip := probe.clip_of(parameters, limit, norm)):
+            continue
+        probe.first_clip = probe.first_clip or clip
+        # A sketch tells nothing about other norms. The step refuses these, as it does clipping by hand.
+        if runner.method.shares_clipping and norm is not _other_norm and not runner.backward_passes.is_superseded:
+            runner.clip_together(clip)
+
+
+@disable_dynamo
+def note_norm(norm: Tensor, norm_type: float | str) -> None:
+    global _other_norm
+    _other_norm = None if float(norm_type) == 2 else norm
+
+
 @disable_dynamo
 def average_gradients(tensors: list[Tensor]) -> list[Tensor]:
     """Average the gradients among some tensors. Return these, with the gradients that only other ranks had."""
@@ -148,9 +179,11 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
 def measuring_mean(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def measure_mean(tensors: Any, *arguments: Any, **options: Any) -> Tensor:
         listed = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        if may_break_graph():
-            listed = average_gradients(listed)
-        return measure(listed, *arguments, **options)
+        if not may_break_graph():
+            return measure(listed, *arguments, **options)
+        norm = measure(average_gradients(listed), *arguments, **options)
+        note_norm(norm, arguments[0] if arguments else options.get("norm_type", 2))
+        return norm
 
     return measure_mean
 

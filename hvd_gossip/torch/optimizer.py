@@ -30,7 +30,7 @@ from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.wide_parameters import is_narrow
-from hvd_gossip.torch.clipping import average_before_clipping
+from hvd_gossip.torch.clipping import follow_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import sent_as
 from hvd_gossip.torch.engine.chosen_method import Choice
@@ -257,8 +257,10 @@ def DistributedOptimizer(
     if overlap is not None:
         overlap_exchanges(overlap, runner, parts)
     register_runner(optimizer, runner, ranks)
-    if ranks.size > 1 and (request.is_open or isinstance(method.algorithm, MeanGradients)):
-        average_before_clipping(runner)
+    if ranks.size > 1 and (
+        request.is_open or method.algorithm.uses_gain or isinstance(method.algorithm, MeanGradients)
+    ):
+        follow_clipping(runner)
     distributed = make_distributed(optimizer, runner)
     distributed.op = op
     distributed.process_set = process_set

@@ -180,6 +180,7 @@ def test_the_device_refuses_what_cuda_would_and_counts_waits(cuda, gpu):
         GOSSIP,
         GOSSIP | {"optimizer": "AdamW"},
         {"overlap": True},
+        {"graph": "ring"},
         {"graph": "ring", "optimizer": "AdamW"},
         {"algorithm": "dpsgd"},
         {"algorithm": "allreduce"},
@@ -201,6 +202,23 @@ def test_a_step_never_makes_the_host_wait(cuda, gpu, options):
         script.train([step])
         cuda.completed = before
     assert cuda.waits == {}
+
+
+@on_two_ranks
+def test_clipped_sgd_makes_the_host_wait_only_to_check_for_edits(cuda, gpu):
+    script = Script(gpu, graph="ring")
+
+    def clip(*_):
+        nn.utils.clip_grad_norm_(script.model.parameters(), 0.1)
+
+    script.optimizer.register_step_pre_hook(clip)
+    script.train(range(9))
+    cuda.waits.clear()
+    script.train(range(9, 16))
+    assert cuda.waits == {}
+    script.optimizer.register_step_pre_hook(lambda *_: nn.utils.clip_grad_value_(script.model.parameters(), 1e-3))
+    with pytest.raises(ValueError, match="was clipped or scaled"):
+        script.train([16])
 
 
 @on_two_ranks

@@ -295,6 +295,16 @@ def test_all_shards_clip_by_the_factor_of_the_mean_gradient(here, mesh, replicat
     torch.testing.assert_close(here.bcast(results[0]), here.bcast(results[1]))
 
 
+def test_clipping_by_value_is_refused_on_all_shards(here, mesh, replicated):
+    model, optimizer = distributed(mesh, graph="complete")
+    x, y = (values[here.rank] for values in batches(0, here.size))
+    nn.functional.mse_loss(model(x), y).backward()
+    if mesh["shard"].get_local_rank() == 0:
+        model[2].weight.grad.to_local().clamp_(-0.01, 0.01)
+    with pytest.raises(ValueError, match=r"The gradient of 2\.weight was clipped or scaled"):
+        optimizer.step()
+
+
 def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated):
     model = sharded(mesh)
     optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.2), graph="ring:weights=lazy")

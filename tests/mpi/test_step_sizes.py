@@ -6,16 +6,16 @@ import logging
 import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
+from mpi4py import MPI
 from torch import nn
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
-from hvd_gossip.torch.engine.mixing import clipping
 
 LIMIT = 0.1
 ALLREDUCE = {"algorithm": "allreduce", "allreduce_backend": "mpi"}
 COMPLETE = {"graph": "complete"}
-ON_GRAPHS = [{"graph": "ring"}, {"graph": "ring", "algorithm": "gossip"}]
+ON_GRAPHS = [{"graph": "ring"}, {"graph": "ring", "algorithm": "dpsgd:gain=true"}]
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +55,85 @@ def read_then_clip(model, step):
     clip_all(model, step)
 
 
+def read_with_a_large_limit(model, step):
+    if hvd.rank() == 0:
+        nn.utils.clip_grad_norm_(model.parameters(), 1e9)
+    clip_all(model, step)
+
+
+def clip_loosely_first(model, step):
+    nn.utils.clip_grad_norm_(model.parameters(), 100.0)
+    clip_all(model, step)
+
+
+def clip_later(model, step):
+    if step >= 5:
+        clip_all(model, step)
+
+
+def clip_in_two_calls(model, step):
+    norm = nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()])
+    nn.utils.clip_grads_with_norm_(model.parameters(), LIMIT, norm)
+
+
+def add_penalty(model, step):
+    for parameter in model.parameters():
+        parameter.grad.add_(0.05 * parameter.detach() + 0.01 * parameter.detach().sign())
+
+
+def clip_then_add_penalty(model, step):
+    clip_all(model, step)
+    add_penalty(model, step)
+
+
+def add_penalty_then_clip(model, step):
+    add_penalty(model, step)
+    clip_all(model, step)
+
+
+def prune(model, step):
+    model[0].weight.grad[:2] = 0
+
+
+def clip_by_value(model, step):
+    nn.utils.clip_grad_value_(model.parameters(), 0.05)
+
+
+def clamp_data(model, step):
+    for parameter in model.parameters():
+        parameter.grad.data.clamp_(-0.05, 0.05)
+
+
+def clip_largest_entry(model, step):
+    nn.utils.clip_grad_norm_(model.parameters(), 0.05, norm_type="inf")
+
+
+def clip_by_hand(model, step):
+    for parameter in model.parameters():
+        parameter.grad = parameter.grad * (LIMIT / parameter.grad.norm()).clamp(max=1)
+
+
+def clip_by_hand_later(model, step):
+    if step >= 5:
+        clip_by_hand(model, step)
+
+
+def clip_by_hand_with_decay(model, step):
+    clip_by_hand(model, step)
+    for parameter in model.parameters():
+        parameter.grad.add_(parameter.detach(), alpha=5e-4)
+
+
+def clamp_then_clip(model, step):
+    clamp_data(model, step)
+    clip_all(model, step)
+
+
+def normalize(model, step):
+    for parameter in model.parameters():
+        parameter.grad *= 10 / parameter.grad.norm()
+
+
 def build(name="sgd", **options):
     model = build_model()
     return model, hvd.DistributedOptimizer(OPTIMIZERS[name](model.parameters()), **options)
@@ -82,9 +161,112 @@ def plain(steps, clip=clip_all, has_data=lambda rank, step: True):
     return flat(model)
 
 
-@pytest.mark.parametrize("clip", [clip_all, clip_layers, clip_twice, clip_then_halve, read_then_clip])
+@pytest.mark.parametrize(
+    "clip",
+    [
+        clip_all,
+        clip_layers,
+        clip_twice,
+        clip_then_halve,
+        read_then_clip,
+        read_with_a_large_limit,
+        clip_loosely_first,
+        clip_later,
+        clip_in_two_calls,
+        add_penalty,
+        clip_then_add_penalty,
+        add_penalty_then_clip,
+        prune,
+    ],
+)
 def test_the_complete_graph_clips_as_plain_pytorch_does(clip):
     torch.testing.assert_close(train(*build(**COMPLETE), range(8), clip), plain(range(8), clip), rtol=0, atol=1e-5)
+
+
+@pytest.mark.ranks(2, 4, reason="a single rank clips as plain PyTorch does")
+@pytest.mark.parametrize("options", [{"graph": "ring"}, {"algorithm": "gossip"}], ids=str)
+@pytest.mark.parametrize(
+    "clip",
+    [
+        clip_by_value,
+        clamp_data,
+        clip_largest_entry,
+        clip_by_hand,
+        clip_by_hand_later,
+        clip_by_hand_with_decay,
+        clamp_then_clip,
+        normalize,
+    ],
+)
+def test_other_ways_of_clipping_are_refused(clip, options):
+    with pytest.raises(ValueError, match="was clipped or scaled, but not by the same factor"):
+        train(*build(**options), range(9), clip)
+
+
+@pytest.mark.parametrize("clip", [clip_by_value, clip_by_hand])
+def test_a_script_may_declare_that_it_clips_its_own_gradient(clip):
+    expected = train(*build(algorithm="dpsgd", **COMPLETE), range(4), clip)
+    torch.testing.assert_close(train(*build(backward_passes_per_step=2, **COMPLETE), range(4), clip), expected)
+
+
+@pytest.mark.parametrize("clip", [add_penalty, clip_then_add_penalty, clip_twice, prune])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_harmless_edits_pass_while_the_replicas_differ(clip, dtype):
+    model = build_model(dtype)
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), graph="ring:weights=lazy")
+    for step in range(70):
+        optimizer.zero_grad()
+        loss(model, *(part[hvd.rank()] for part in batch(step, hvd.size(), dtype))).backward()
+        clip(model, step)
+        optimizer.step()
+    assert flat(model).isfinite().all()
+
+
+@pytest.mark.parametrize("clips", [False, True])
+def test_each_rank_may_have_its_own_loss_scale(clips):
+    model, optimizer = build(**COMPLETE)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (3 + hvd.rank()))
+    for step in range(5):
+        optimizer.zero_grad()
+        scaler.scale(own_loss(model, step)).backward()
+        if clips:
+            scaler.unscale_(optimizer)
+            clip_all(model, step)
+        scaler.step(optimizer)
+        scaler.update()
+    torch.testing.assert_close(flat(model), plain(range(5), clip_all if clips else lambda *_: None))
+
+
+@pytest.mark.parametrize("first_step", [0, 3])
+def test_a_rank_may_clip_alone(first_step):
+    def clip_alone(model, step):
+        if hvd.rank() == 0 and step >= first_step:
+            clip_all(model, step)
+
+    # The others learn of the calls only after 32 steps, unless the first step has one.
+    model, optimizer = build(**COMPLETE)
+    train(model, optimizer, range(40), clip_alone)
+    assert hvd.consensus_distance(model) == pytest.approx(0, abs=1e-9)
+
+
+def test_a_rank_may_skip_a_batch_that_it_has_clipped():
+    model, optimizer = build(**COMPLETE)
+    train(model, optimizer, range(3))
+    if hvd.rank() == 0:
+        own_loss(model, 99).backward()
+        clip_all(model, 99)
+        optimizer.synchronize()
+    train(model, optimizer, range(3, 6))
+    assert optimizer.gossip.step_count == 6
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd:order=awc,gain=true", "gossip", "gossip:bits=auto,delay=true"])
+def test_clipping_works_with_background_averages_and_join(algorithm):
+    model = build_model()
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), algorithm=algorithm, overlap=model)
+    train(model, optimizer, range(40 if hvd.rank() == 0 else 35))
+    hvd.join()
+    assert optimizer.gossip.step_count == 40
 
 
 @pytest.mark.parametrize("way", ["closure", "hook", "compiled"])
@@ -117,10 +299,11 @@ def test_a_rank_that_has_joined_counts_as_a_gradient_of_zeros(own_steps):
         return rank != last or last == 0 or step < own_steps
 
     model, optimizer = build(**COMPLETE)
-    # Without a gradient, SGD does not apply its momentum.
-    optimizer.param_groups[0]["momentum"] = 0
     train(model, optimizer, [step for step in range(5) if has_data(hvd.rank(), step)])
     hvd.join()
+    torch.testing.assert_close(flat(model), plain(range(5), has_data=has_data))
+
+
     reference = build_model()
     for step in range(5):
         reference.zero_grad()
@@ -129,29 +312,33 @@ def test_a_rank_that_has_joined_counts_as_a_gradient_of_zeros(own_steps):
         clip_all(reference, step)
         torch.optim.SGD(reference.parameters(), lr=0.05).step()
     torch.testing.assert_close(flat(model), flat(reference))
+    assert (model[2].weight.grad is None) == (hvd.rank() > 0)
 
 
 def test_clipping_before_the_declared_passes_are_complete_stays_local():
-    local = train(*build(algorithm="dpsgd", **COMPLETE), range(4))
+    local = train(*build(algorithm="dpsgd:correct_momentum=true", **COMPLETE), range(4))
     assert torch.equal(train(*build(backward_passes_per_step=2, **COMPLETE), range(4)), local)
 
 
-def test_clipping_that_begins_later_becomes_common(monkeypatch):
-    monkeypatch.setattr(clipping, "POLL_STEPS", 2)
-    model, optimizer = build(**COMPLETE)
-    optimizer.param_groups[0]["momentum"] = 0
-    train(model, optimizer, range(1), lambda *_: None)
-    before = train(model, optimizer, range(1, 5))
-    assert (train(model, optimizer, [5]) - before).norm() == pytest.approx(0.05 * LIMIT, rel=1e-4)
-
-
-def test_a_script_that_does_not_clip_takes_the_papers_steps_and_sends_as_much():
+def test_a_script_that_does_not_clip_only_corrects_the_momentum_and_sends_as_much_as_dpsgd():
     results = []
-    for algorithm in ("auto", "dpsgd"):
+    for algorithm in ("auto", "dpsgd:correct_momentum=true"):
         model, optimizer = build(graph="ring", algorithm=algorithm)
         result = train(model, optimizer, range(40), lambda *_: None)
         results.append((result.tolist(), optimizer.gossip.traffic.bytes))
     assert results[0] == results[1]
+
+
+@pytest.mark.ranks(4, reason="rank 0 must not be a neighbor of rank 2")
+def test_a_script_that_does_not_clip_waits_only_for_its_neighbors(here):
+    model, optimizer = build(graph="ring")
+    train(model, optimizer, range(3), lambda *_: None)
+    if here.rank == 2:
+        MPI.COMM_WORLD.recv(source=0)
+    train(model, optimizer, [3], lambda *_: None)
+    if here.rank == 0:
+        MPI.COMM_WORLD.send(None, 2)
+    assert optimizer.gossip.step_count == 4
 
 
 def test_a_gradient_that_is_not_finite_does_not_spoil_the_factor():
@@ -277,8 +464,8 @@ def test_adams_squares_arrive_a_step_late_on_a_graph():
         ({}, "algorithm mean; averaging gradients exactly"),
         ({"algorithm": "mean", "compression": "int4"}, "algorithm mean; averaging gradients in 4 bits"),
         (ALLREDUCE, "algorithm allreduce"),
-        (ON_GRAPHS[0], "algorithm dpsgd:gain=true on graph ring; updates of SGD need no scaling"),
-        (ON_GRAPHS[1], "algorithm gossip on graph ring;"),
+        (ON_GRAPHS[0], "algorithm gossip on graph ring; updates of SGD need no scaling"),
+        (ON_GRAPHS[1], "algorithm dpsgd:gain=true on graph ring;"),
     ],
     ids=str,
 )

@@ -70,11 +70,14 @@ class RankMeans:
     Args:
         world: the ranks, which create it together.
         guard: is given every call that needs other ranks.
+
+    Attributes:
+        ranks: the communicator, on which all ranks may exchange more after they have waited for the same mean.
     """
 
     def __init__(self, world: World, guard: Guard) -> None:
-        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("statistics"))
-        self._ranks.needs_all = world.needs_all
+        self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("statistics"))
+        self.ranks.needs_all = world.needs_all
         self._guard = guard
         self._open: deque[Mean] = deque()
 
@@ -96,9 +99,9 @@ class RankMeans:
             if mean.request is None:
                 if not mean.is_ready():
                     break
-                mean.post(self._ranks)
+                mean.post(self.ranks)
         try:
-            while self._open and self._open[0].test(self._ranks.size):
+            while self._open and self._open[0].test(self.ranks.size):
                 self._open.popleft()
         except MPI.Exception:
             # A failed request counts as complete in the next test, but its result is meaningless.
@@ -116,4 +119,4 @@ class RankMeans:
             self._advance()
             return mean.is_done()
 
-        self._guard(lambda: self._ranks.wait(is_done, "contribute to the statistics of a step (optimizer.step)"))
+        self._guard(lambda: self.ranks.wait(is_done, "contribute to the statistics of a step (optimizer.step)"))

@@ -226,6 +226,11 @@ class BackwardPasses:
         return max([self._finished, *self._counts.values()])
 
     @property
+    def is_superseded(self) -> bool:
+        """Whether a newer optimizer has been made for some of the parameters."""
+        return self._is_superseded
+
+    @property
     def await_mean(self) -> bool:
         """Whether clipping has to average first: the gradients are not final, and their step is still to come."""
         if not self.clips_mean or self._is_superseded or self.stage not in (Stage.OWN, Stage.READ):

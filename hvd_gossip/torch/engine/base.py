@@ -26,7 +26,7 @@ from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses
-from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 
@@ -78,12 +78,14 @@ class Engine(ABC):
         feedback: what scripts read as `optimizer.gossip.feedback`.
         waits_for_neighbors: whether a step may need steps of other ranks.
         shares_gradients: whether several ranks step with the same gradient, although the method is decentralized.
+        is_stepping: whether it is inside a step that must not be begun again.
     """
 
     mixer: RankMixer
     feedback: Any
     waits_for_neighbors = True
     shares_gradients = False
+    is_stepping = False
 
     def __init__(self, runner: Owner) -> None:
         self._runner = runner
@@ -170,6 +172,9 @@ class Engine(ABC):
 
     def after_backward(self) -> None:
         """Note that a backward pass of this rank has ended."""
+
+    def clip(self, clip: Clip) -> None:
+        """Note that this rank is about to clip its own gradients by their 2-norm."""
 
     def discard(self) -> None:
         """Note that this rank resets its gradients."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import weakref
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -12,14 +10,13 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.trained import wholes_of
+from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.non_finite import loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
-from hvd_gossip.utils.torch_internals import backward_loss, call_before_clipping
+from hvd_gossip.utils.torch_internals import backward_loss
 
 __all__ = ["Clip", "GradientProbe"]
-
-_watching: weakref.WeakSet[GradientProbe] = weakref.WeakSet()
 
 
 class Clip(NamedTuple):
@@ -45,12 +42,12 @@ class GradientProbe:
 
     Attributes:
         loss: the magnitude of the loss of the next step, or None.
-        clips: the calls that have clipped the complete gradient of the next step. No two share a parameter.
+        first_clip: the first call that has clipped the complete gradient of the next step, or None.
     """
 
     def __init__(self, parameters: OptimizerParameters, passes: BackwardPasses) -> None:
         self.loss: Tensor | None = None
-        self.clips: list[Clip] = []
+        self.first_clip: Clip | None = None
         self._parameters = parameters
         self._passes = passes
 
@@ -67,24 +64,21 @@ class GradientProbe:
             scale = loss_scale(optimizer)
             self.loss = None if scale is None else self.loss / scale.to(self.loss.device)
 
-    def watch_clipping(self) -> None:
-        """Record the script's clipping from now on."""
-        _watching.add(self)
-        call_before_clipping(announce_clipping)
-
-    def before_clipping(self, parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> None:
-        """Record a call, unless it belongs to single samples or repeats an earlier one."""
+    def clip_of(self, parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> Clip | None:
+        """Return a call, or None if it belongs to single samples or to the parameters of other optimizers."""
         if self._passes.are_incomplete and self._passes.stage is Stage.OWN:
-            return
+            return None
         given = set(map(id, parameters))
         own = self.clipped_together()
         ids = {key for key, whole in zip(map(id, own), map(id, wholes_of(own)), strict=True) if whole in given}
-        if ids and all(ids.isdisjoint(clip.ids) for clip in self.clips):
-            self.clips.append(Clip(ids, norm, limit))
+        return Clip(ids, norm, limit) if ids else None
 
     def clipped_together(self) -> Sequence[Tensor]:
         """Return the parameters whose gradients all replicas can clip by a common factor."""
         return self._parameters.tensors
+
+    def restrict(self, edits: EditCheck) -> None:
+        """Let a check leave out the gradients that are not clipped together."""
 
     def add_shards(self, values: Tensor) -> None:
         """Sum some values in place over the ranks that hold this replica."""
@@ -92,10 +86,3 @@ class GradientProbe:
     def whole_norm(self, clip: Clip) -> Tensor:
         """Return the norm of a call as a plain tensor."""
         return clip.norm
-
-
-def announce_clipping(parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> None:
-    # An infinite limit is a common way to read the norm.
-    if isinstance(limit, Tensor) or limit < math.inf:
-        for probe in list(_watching):
-            probe.before_clipping(parameters, limit, norm)

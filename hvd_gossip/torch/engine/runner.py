@@ -40,7 +40,7 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
 from hvd_gossip.torch.engine.chosen_method import Choice
-from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
@@ -177,7 +177,7 @@ class OptimizerRunner:
             self.begin_step()
             result = self.engine.step(update, closure)
             self._has_begun_step = False
-            self.gradient_probe.clips = []
+            self.gradient_probe.first_clip = None
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
         return result
@@ -242,7 +242,7 @@ class OptimizerRunner:
             # The script may have set `normalizes_gradients` since it wrapped the optimizer.
             self._choose_method()
         # Clipping between two passes belongs to a part of the gradient.
-        self.gradient_probe.clips = []
+        self.gradient_probe.first_clip = None
         if self._running == self.method:
             self.engine.after_backward()
         elif self.method.has_feedback:
@@ -275,10 +275,17 @@ class OptimizerRunner:
             self.synchronize()
         self.backward_passes.stage = Stage.FINAL
 
+    def clip_together(self, clip: Clip) -> None:
+        """Let a call that is about to clip this rank's own gradients apply the factor of the mean gradient."""
+        with torch.no_grad(), Blocked():
+            if not self.engine.is_stepping:
+                self.begin_step()
+            self.engine.clip(clip)
+
     def discard_gradients(self) -> None:
         """Note that the script resets the gradients."""
         self.backward_passes.discard()
-        self.gradient_probe.clips = []
+        self.gradient_probe.first_clip = None
         self.engine.discard()
 
     # Ranks without data
@@ -384,8 +391,6 @@ class OptimizerRunner:
         self.parameters.set_averaged(self._world.size > 1 and not algorithm.centralized)
         self.backward_passes.follow(self.algorithm)
         self._engine_class = self._engine_class_for(algorithm)
-        if self.algorithm.uses_gain:
-            self.gradient_probe.watch_clipping()
 
     def _engine_class_for(self, method: Algorithm) -> type[Engine]:
         if isinstance(method, MeanGradients):

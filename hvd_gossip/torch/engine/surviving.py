@@ -10,6 +10,7 @@ from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.base import Closure, Update
+from hvd_gossip.torch.engine.gradient_probe import Clip
 from hvd_gossip.torch.engine.replica_copy import copy_replica
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 
@@ -40,6 +41,10 @@ class SurvivingRunner(OptimizerRunner):
     def synchronize(self, call: Call | None = None) -> None:
         with tentative_step(self._number, self.step_count + 1):
             super().synchronize(call)
+
+    def clip_together(self, clip: Clip) -> None:
+        with tentative_step(self._number, self.step_count + 1):
+            super().clip_together(clip)
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
         announce_step(self._number, self.step_count + 1)

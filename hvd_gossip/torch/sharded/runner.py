@@ -20,6 +20,7 @@ from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.mean_gradients.agreement import Call, Intent
+from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
@@ -124,6 +125,11 @@ class ShardedProbe(GradientProbe):
         # The gradients of plain parameters still differ within a replica when the script clips them.
         return [parameter for parameter in super().clipped_together() if isinstance(parameter, Shard)]
 
+    def restrict(self, edits: EditCheck) -> None:
+        # The runner itself edits the gradients of plain parameters.
+        tensors = self._parameters.tensors
+        edits.check_only_shards({index: p.whole for index, p in enumerate(tensors) if isinstance(p, Shard)})
+
     def add_shards(self, values: Tensor) -> None:
         dist.all_reduce(values, group=self._sharding.mesh.get_group())
 
@@ -139,6 +145,11 @@ class ShardedMixingEngine(MixingEngine):
     def needs_gradient_first(self) -> bool:
         """Return True: the gradients of plain parameters are averaged before the update."""
         return True
+
+    @property
+    def _clipping_ranks(self) -> World:
+        """Return all ranks, since an edit may show in one shard only."""
+        return world.current()
 
     def _new_feedback(self) -> RankFeedback:
         runner = self._runner
@@ -166,9 +177,7 @@ class ShardedMeanEngine(MeanEngine):
     def _connect(self) -> None:
         super()._connect()
         if self.agreement:
-            # The runner itself edits the gradients of plain parameters.
-            wholes = {index: p.whole for index, p in enumerate(self._parameters.tensors) if isinstance(p, Shard)}
-            self.agreement.edits.check_only_shards(wholes)
+            self._runner.gradient_probe.restrict(self.agreement.edits)
 
     def _refuse(self, mistake: str | None) -> None:
         # An edit may show in one shard only.

@@ -1,11 +1,22 @@
-"""Replaces the factor by which a script has clipped its own gradient with the one that clips the mean gradient."""
+"""Lets ranks that step with their own SGD gradients clip them by the factor that clips the mean gradient.
+
+Each call of `clip_grad_norm_` averages the ranks' sketches, so whatever the script does afterwards sees allreduce's
+factor. A rank without data makes no call, and a script that never clips must not get a barrier. So the ranks *meet*
+in a nonblocking allreduce of three flags: in each call, at the start of a step, and again before its update, since a
+closure or a hook may clip too.
+
+A rank that has no call to make *leaves* without waiting, unless it knows that the script clips. If it stays, it
+contributes zeros to the calls of the others. Each of the two rounds of a step ends with the first meeting that some
+rank has left or in which no rank calls, so all ranks take part in the same number of meetings.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import repeat
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,83 +25,183 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback import clipping
 from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, Mean, RankMeans
-from hvd_gossip.mixing.base import Mixer
+from hvd_gossip.mean_gradients.buckets import Buckets
+from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.kernels.tensor_lists import real
+from hvd_gossip.torch.engine.base import Owner
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
+from hvd_gossip.torch.engine.non_finite import loss_scale
 
 __all__ = ["CommonClipping", "own_factor"]
 
-POLL_STEPS = 32
-"""After the first step, the ranks tell each other this often whether they clip, and read the answer the next time."""
-ADVICE = " The ranks clip their gradients by a common factor, so each step waits for all of them."
+MAX_UNREAD = 64
+"""A rank reads the result of a meeting that it has left this many meetings later."""
+CHECK_STEPS = 16
+"""Edits of the gradients are checked this often, and at each power of two. A check may wait for all ranks and a GPU."""
+ADVICE = (
+    " The ranks clip their gradients by a common factor, so clip_grad_norm_ and each step wait for all of them. Clip "
+    "on every rank, or use algorithm='dpsgd'."
+)
+CLIPPED_APART = (
+    "The gradient of {} was clipped or scaled, but not by the same factor on all ranks, so SGD would not take "
+    "allreduce's steps. Use clip_grad_norm_ with the 2-norm, or algorithm='mean'. To clip each rank's own gradient, "
+    "set backward_passes_per_step above the number of backward passes, or use algorithm='dpsgd'."
+)
+
+Average = Callable[[Tensor], None]
+"""Replaces a vector by its mean over all replicas."""
+
+
+class Flags(NamedTuple):
+    """What a rank says in a meeting, or what at least one rank has said."""
+
+    calls: bool = False
+    leaves: bool = False
+    has_edited: bool = False
 
 
 class CommonClipping:
-    """Averages the sketches of the gradients in each step, once any rank has clipped.
-
-    A rank without data never clips, so the ranks have to agree on the number of calls. They do so in the first step,
-    and later in the background. The steps of a script that does not clip therefore wait only for the neighbors.
+    """Takes the common factors, and refuses other ways of clipping. All ranks create it together.
 
     Args:
-        world: the ranks, which create it together.
+        world: the ranks, including those that hold other shards.
         guard: is given every call that needs other ranks.
-        probe: has the calls of this rank.
+        runner: has the parameters and the backward passes.
     """
 
-    def __init__(self, world: World, guard: Guard, probe: GradientProbe) -> None:
+    def __init__(self, world: World, guard: Guard, runner: Owner) -> None:
         self._means = RankMeans(world, guard)
-        self._probe = probe
-        self._calls = 0
-        self._most_own_calls = 0
-        self._steps = 0
-        self._poll: Mean | None = None
+        self._guard = guard
+        self._runner = runner
+        self._unread: deque[Mean] = deque()
+        self._is_first_step = True
+        self._has_seen_call = False
+        self._has_seen_edit = False
+        self._has_called = False
+        self._is_round_over = False
+        self._factors: list[Tensor] = []
+        self._watched_pass = 0
+        self.follow_parameters()
 
-    def apply(self, mixer: Mixer, skips: bool = False) -> Tensor | None:
-        """Rescale the gradients, on all ranks together. Return the common factors, or None if no rank clips.
+    def follow_parameters(self) -> None:
+        """Check the gradients of the parameters that are trained now."""
+        self._edits = EditCheck(Buckets(self._runner.parameters.tensors, part=1), self._means.ranks)
+        self._runner.gradient_probe.restrict(self._edits)
+
+    @property
+    def checks_edits(self) -> bool:
+        """Whether the next step checks what the script has done to its gradients."""
+        step = self._runner.step_count
+        is_due = self._is_first_step or step.bit_count() <= 1 or step % CHECK_STEPS == 0
+        return is_due and self._runner.may_edit_gradients
+
+    def watch_gradients(self) -> None:
+        """Sample the gradients after the last backward pass."""
+        self._watched_pass = self._runner.backward_passes.count
+        self._edits.watch(has_fingerprints=False)
+
+    def clip(self, clip: Clip, average: Average) -> None:
+        """Scale the gradients so that a call, which is about to apply its own factor, applies the common one."""
+        self._has_called = True
+        self._is_round_over = self._is_round_over or self._meet(Flags(calls=True)).leaves
+        if self._is_round_over:
+            # Some rank does not know yet that the script clips, so this one keeps its own factor.
+            self._edits.forget()
+            return
+        probe = self._runner.gradient_probe
+        parameters = probe.clipped_together()
+        like = accumulator_for(parameters)
+        norm = probe.whole_norm(clip).to(like)
+        sums = clipping.sketch(matrices_of(parameters, clip, like), like.dtype)
+        factor = self._common_factor(clipping.report(sums, norm.view(1), clip.limit), average)
+        # A gradient that is not finite is left to PyTorch.
+        ratio = (factor / clipping.clip_factor(norm, clip.limit)).nan_to_num(1.0, 1.0)
+        scale([gradient for gradient in gradients_of(parameters, clip) if gradient is not None], ratio)
+
+    def finish_round(self, average: Average, has_edited: bool = False) -> Flags:
+        """Contribute to the remaining calls of other ranks, and return the result of the round's last meeting."""
+        if self._is_round_over:
+            self._is_round_over = False
+            return Flags(leaves=True)
+        expects_edit = self._has_seen_edit and self.checks_edits
+        stays = self._is_first_step or self._has_seen_call or has_edited or expects_edit
+        while True:
+            anyone = self._meet(Flags(leaves=not stays, has_edited=has_edited))
+            if anyone.leaves or not anyone.calls:
+                return anyone
+            like = accumulator_for(self._runner.gradient_probe.clipped_together())
+            self._common_factor(like.new_zeros(1, clipping.REPORT_LENGTH), average)
+            if not self._has_called:
+                # A script may clip only if its own norm is large.
+                self._edits.forget()
+
+    def before_update(self, average: Average, skips: bool) -> Tensor | None:
+        """Finish the last round of a step. Return its smallest common factor, or None if no rank has clipped.
 
         Args:
-            mixer: averages the sketches.
+            average: averages the sketches.
             skips: whether this rank takes no step, because its gradients have overflowed.
-        """
-        self._agree(len(self._probe.clips))
-        parameters = self._probe.clipped_together()
-        if not self._calls or not parameters:
-            return None
-        clips = [] if skips else self._probe.clips[: self._calls]
-        like = parameters[0].new_zeros((), dtype=accumulation_dtype(parameters[0].dtype.to_real()))
-        reports = like.new_zeros(self._calls, clipping.REPORT_LENGTH)
-        own = []
-        for row, clip in enumerate(clips):
-            norm = self._probe.whole_norm(clip).to(like)
-            own.append(clipping.clip_factor(norm, clip.limit))
-            sums = clipping.sketch(matrices_of(parameters, clip, like), like.dtype) / own[-1]
-            reports[row] = clipping.report(sums, norm.view(1), clip.limit)[0]
-        with stall.advising(ADVICE):
-            mixer.allreduce_mean([reports.view(-1)])
-        factors = clipping.common_factors(reports, self._probe.add_shards)
-        for row, clip in enumerate(clips):
-            # A gradient that is not finite stays as PyTorch has left it.
-            ratio = (factors[row] / own[row]).nan_to_num(1.0, 1.0)
-            scale([gradient for gradient in gradients_of(parameters, clip) if gradient is not None], ratio)
-        return factors
 
-    def _agree(self, own_calls: int) -> None:
-        """Count a step, and raise the common number of calls if an answer is due."""
-        self._most_own_calls = max(self._most_own_calls, own_calls)
-        if self._steps % POLL_STEPS == 0:
-            answer = self._poll
-            self._poll = self._means.start(np.array([self._most_own_calls, self._most_own_calls > 0], float).copy)
-            calls, part = (answer or self._poll).wait()
-            if math.isnan(part):
-                # A rank has died, or this one is making up for steps that the others have taken.
-                self._poll = None
-                return
-            self._calls = max(self._calls, math.ceil(calls / part - 1e-9) if part else 0)
-        self._steps += 1
+        Raises:
+            ValueError: on every rank, if the script has clipped in another way.
+        """
+        passes = self._runner.backward_passes
+        if skips or passes.count != self._watched_pass or passes.is_captured:
+            self._edits.forget()
+        self._edits.look(changed=())
+        anyone = self.finish_round(average, self._edits.has_seen_edit)
+        clipped = None
+        if anyone.has_edited and not anyone.leaves:
+            factor = loss_scale(self._runner.user_optimizer)
+            clipped = self._guard(partial(self._edits.find_own_clipping, 1.0 if factor is None else float(factor)))
+        factors = self._factors
+        self._end_step()
+        if clipped is not None:
+            raise collective_error(CLIPPED_APART.format(self._runner.parameters.names.get(id(clipped), "a parameter")))
+        return torch.stack(factors).min() if factors else None
+
+    def _end_step(self) -> None:
+        if self.checks_edits:
+            self._edits.end_step()
+        self._is_first_step = False
+        self._has_called = False
+        self._factors = []
+
+    def _meet(self, own: Flags) -> Flags:
+        """Return what at least one rank has said. A rank that leaves knows only its own flags."""
+        meeting = self._means.start(np.array(own, np.float32).copy)
+        self._unread.append(meeting)
         self._means.progress()
+        anyone = own
+        while len(self._unread) > (MAX_UNREAD if own.leaves else 0):
+            anyone = self._read(self._unread.popleft())
+        return own if own.leaves else anyone
+
+    def _read(self, meeting: Mean) -> Flags:
+        with stall.advising(ADVICE):
+            parts = meeting.wait()
+        if np.isnan(parts).any():
+            # A rank has died, or this one is making up for steps that the others have taken.
+            return Flags(leaves=True)
+        anyone = Flags(*(parts > 0).tolist())
+        self._has_seen_call |= anyone.calls
+        self._has_seen_edit |= anyone.has_edited
+        return anyone
+
+    def _common_factor(self, report: Tensor, average: Average) -> Tensor:
+        average(report.view(-1))
+        (factor,) = clipping.common_factors(report, self._runner.gradient_probe.add_shards)
+        self._factors.append(factor)
+        return factor
+
+
+def accumulator_for(parameters: Sequence[Tensor]) -> Tensor:
+    """Return a scalar with the device and the dtype of the sketches."""
+    return parameters[0].new_zeros((), dtype=accumulation_dtype(parameters[0].dtype.to_real()))
 
 
 def gradients_of(parameters: Sequence[Tensor], clip: Clip) -> list[Tensor | None]:
@@ -119,6 +230,5 @@ def scale(gradients: Sequence[Tensor], factor: Tensor) -> None:
 
 def own_factor(probe: GradientProbe) -> Tensor | None:
     """Return the factor by which the script has first clipped this step's gradient, or None if it has not."""
-    if not probe.clips:
-        return None
-    return clipping.clip_factor(probe.whole_norm(probe.clips[0]), probe.clips[0].limit)
+    clip = probe.first_clip
+    return None if clip is None else clipping.clip_factor(probe.whole_norm(clip), clip.limit)

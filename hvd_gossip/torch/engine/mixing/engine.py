@@ -38,6 +38,7 @@ from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
+from hvd_gossip.torch.engine.gradient_probe import Clip
 from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
 from hvd_gossip.torch.engine.mixing.clipping import CommonClipping, own_factor
 from hvd_gossip.torch.engine.mixing.epochs import StepEpochs
@@ -48,6 +49,7 @@ from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 from hvd_gossip.torch.engine.mixing.state import RankState
 from hvd_gossip.torch.engine.non_finite import ScalerState, unscale
 from hvd_gossip.utils.profiling import profile_range
+from hvd_gossip.utils.torch_internals import call_after_backward
 
 __all__ = ["MixingEngine"]
 
@@ -80,7 +82,7 @@ class MixingEngine(Runner, Engine):
         self._state = RankState(self._buffers, self.pending, self._resources)
         self._epochs = StepEpochs(runner)
         self._callbacks: list[AfterAverage] = []
-        # These two keep their communicators while the method does not need them.
+        # These keep their communicators while the method does not need them.
         self._rank_feedback: RankFeedback | None = None
         self._clipping: CommonClipping | None = None
         self._shares_clipping = False
@@ -209,8 +211,9 @@ class MixingEngine(Runner, Engine):
 
     def _before_update(self, skips: bool = False) -> None:
         factors = None
-        if self._clipping and self._shares_clipping:
-            factors = self._clipping.apply(self.mixer, skips)
+        if clipping := self._common_clipping:
+            self._has_final_gradient = True
+            factors = clipping.before_update(self._average_report, skips)
         elif self.feedback and self.feedback.is_measured:
             factors = own_factor(self._runner.gradient_probe)
         if self.feedback:
@@ -272,6 +275,25 @@ class MixingEngine(Runner, Engine):
     def after_backward(self) -> None:
         if self.feedback:
             self.feedback.after_backward(self.optimizer)
+        clipping = self._common_clipping
+        if clipping and clipping.checks_edits and not self._passes.are_incomplete:
+            # FSDP and DistributedDataParallel write gradients in callbacks that they have queued after this one.
+            call_after_backward(clipping.watch_gradients)
+
+    def clip(self, clip: Clip) -> None:
+        if clipping := self._common_clipping:
+            clipping.clip(clip, self._average_report)
+
+    @property
+    def _common_clipping(self) -> CommonClipping | None:
+        """The object that clips by common factors, if the method does so and the update has not begun."""
+        return self._clipping if self._shares_clipping and not self._has_final_gradient else None
+
+    def _average_report(self, report: Tensor) -> None:
+        if not self.is_stepping and self.can_start_early():
+            # Other ranks have started this average in their forward pass, and it comes first.
+            self.start_early()
+        self.mixer.allreduce_mean([report])
 
     def synchronize(self, call: Call) -> bool:
         self.begin_step()
@@ -336,6 +358,8 @@ class MixingEngine(Runner, Engine):
             self._baseline = self._create_baseline()
         if self._rank_feedback:
             self._rank_feedback.follow_buffers(self._buffers)
+        if self._clipping:
+            self._clipping.follow_parameters()
         self._gradients.reset()
 
     def _create_baseline(self) -> Baseline | None:

@@ -91,6 +91,8 @@ class Method:
         prefers_delay: whether gossip may delay its averages, unless its option `delay` decides.
         has_feedback: whether the replicas are measured, for the gain or for the size of their groups.
         shares_clipping: whether each replica steps with its own gradient, but all clip by the factor of their mean.
+        fills_gradients: whether a parameter that only other replicas have used gets a gradient of zeros, because the
+            momentum correction gives this replica a part of their momentum.
     """
 
     name: str
@@ -100,6 +102,7 @@ class Method:
     prefers_delay: bool
     has_feedback: bool
     shares_clipping: bool
+    fills_gradients: bool
 
 
 def choose_method(
@@ -138,6 +141,7 @@ def choose_method(
 
     is_linear = optimizer is not None and optimizer_kinds.is_linear(optimizer)
     normalizes = optimizer is not None and optimizer_kinds.normalizes(optimizer)
+    has_momentum = optimizer is not None and optimizer_kinds.has_momentum(optimizer)
     uses_gain = bool(algorithm.uses_gain) and not algorithm.centralized
     can = algorithm.capabilities
     steps_together = algorithm.chooses_groups or can.averages_every_step or can.streams
@@ -149,6 +153,7 @@ def choose_method(
         prefers_delay=request.spans_nodes and bool(request.overlap or getattr(algorithm, "bits", None)),
         has_feedback=algorithm.chooses_groups or (uses_gain and (normalizes or (is_linear and not steps_together))),
         shares_clipping=uses_gain and is_linear and steps_together,
+        fills_gradients=can.corrects_momentum and can.averages_every_step and has_momentum,
     )
 
 

@@ -247,7 +247,8 @@ class Simulator(Runner):
                 self.clip_gradients()
             if self.feedback:
                 self.feedback.loss = losses.abs().nansum()
-            self.optimizers.fills_gradients = bool(self.feedback and self.feedback.is_coupled)
+            is_coupled = bool(self.feedback and self.feedback.is_coupled)
+            self.optimizers.fills_gradients = is_coupled or self.method.fills_gradients
             self.finish_step(partial(self.optimizers.update, self.feedback))
             self.optimizers.follow_averages()
         return losses

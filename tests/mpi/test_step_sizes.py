@@ -304,6 +304,13 @@ def test_a_rank_that_has_joined_counts_as_a_gradient_of_zeros(own_steps):
     torch.testing.assert_close(flat(model), plain(range(5), has_data=has_data))
 
 
+@pytest.mark.parametrize("options", [COMPLETE, COMPLETE | {"algorithm": "dpsgd:correct_momentum=true"}], ids=str)
+def test_a_layer_that_one_rank_uses_keeps_its_momentum(options):
+    def head_loss(model, rank, step):
+        inputs, targets = (part[rank] for part in batch(step, hvd.size()))
+        return loss(model, inputs, targets) if rank == 0 else model[0](inputs).square().mean()
+
+    model, optimizer = build(**options)
     reference = build_model()
     for step in range(5):
         reference.zero_grad()

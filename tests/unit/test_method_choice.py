@@ -139,6 +139,18 @@ def test_the_gain_does_not_ruin_a_regression_on_a_sparse_graph(graph, knows_loss
     assert regression_loss(knows_loss, graph=graph) < 1.05 * regression_loss(graph=graph, algorithm="dpsgd:gain=false")
 
 
+def test_a_replica_without_a_batch_does_not_slow_down_the_momentum():
+    inputs, labels = data()
+    results = []
+    for options in ({"algorithm": "allreduce"}, {"graph": "complete"}):
+        torch.manual_seed(0)
+        sim = Simulator(nn.Linear(32, 10), 2, partial(optim.SGD, lr=0.1, momentum=0.9), uneven=True, **options)
+        for rows in torch.arange(80).view(10, 8):
+            sim.step([(inputs[rows], labels[rows]), None])
+        results.append(sim.buffers[0])
+    torch.testing.assert_close(*results)
+
+
 def test_adadelta_gets_the_gain():
     adadelta = partial(optim.Adadelta, lr=1.0)
     expected = loss_of(train(16, adadelta, 80, algorithm="allreduce"))

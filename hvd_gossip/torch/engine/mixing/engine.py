@@ -7,6 +7,7 @@
 - `PendingWork` owns the averages that run in the background.
 - `StepEpochs` chooses the epoch whose graph all ranks use.
 - `CommonClipping` lets all ranks clip by the factor of their mean gradient.
+- `MissingGradients` fills in zeros for parameters that only other ranks have used.
 - `RankFeedback` measures the replicas, and applies the gain.
 """
 
@@ -29,6 +30,8 @@ from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.background_means import RankMeans
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mean_gradients.agreement import Call
@@ -44,6 +47,7 @@ from hvd_gossip.torch.engine.mixing.clipping import CommonClipping, own_factor
 from hvd_gossip.torch.engine.mixing.epochs import StepEpochs
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback, step_between
 from hvd_gossip.torch.engine.mixing.gradients import GradientExchange
+from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
 from hvd_gossip.torch.engine.mixing.overlap import ParameterGuard, warn_of_blocking
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 from hvd_gossip.torch.engine.mixing.state import RankState
@@ -85,7 +89,10 @@ class MixingEngine(Runner, Engine):
         # These keep their communicators while the method does not need them.
         self._rank_feedback: RankFeedback | None = None
         self._clipping: CommonClipping | None = None
+        self._missing: MissingGradients | None = None
         self._shares_clipping = False
+        self._fills_gradients = False
+        self._has_final_gradient = False
         self._is_open = False
 
     def _new_feedback(self) -> RankFeedback:
@@ -93,7 +100,15 @@ class MixingEngine(Runner, Engine):
 
     def _connect_clipping(self) -> None:
         with self._resources.collect():
-            self._clipping = CommonClipping(self._world, self._guard, self._runner.gradient_probe)
+            self._clipping = CommonClipping(self._clipping_ranks, self._guard, self._runner)
+
+    def _connect_missing(self) -> None:
+        with self._resources.collect():
+            self._missing = MissingGradients(RankMeans(self._world, self._guard))
+
+    @property
+    def _clipping_ranks(self) -> World:
+        return self._world
 
     def open(self, method: Method) -> None:
         has_feedback = method.has_feedback and self._world.size > 1
@@ -103,6 +118,10 @@ class MixingEngine(Runner, Engine):
                 self._rank_feedback = self._new_feedback()
         if self._shares_clipping and not self._clipping:
             self._connect_clipping()
+        # A feedback loop fills them in by itself.
+        self._fills_gradients = method.fills_gradients and self._world.size > 1 and not has_feedback
+        if self._fills_gradients and not self._missing:
+            self._connect_missing()
         if not self._is_open:
             self._flatten()
             self._is_open = True
@@ -155,6 +174,19 @@ class MixingEngine(Runner, Engine):
         super().begin_step()
 
     def step(self, update: Update, closure: Closure | None) -> Any:
+        if clipping := self._common_clipping:
+            # Ranks that are still clipping cannot take part in any other exchange of this step.
+            clipping.finish_round(self._average_report)
+        self.is_stepping = True
+        try:
+            return self._step(update, closure)
+        finally:
+            self.is_stepping = False
+            self._has_final_gradient = False
+            if self._missing:
+                self._missing.remove()
+
+    def _step(self, update: Update, closure: Closure | None) -> Any:
         runner = self._runner
         self.begin_step()
         scaler = unscale(runner.user_optimizer)
@@ -200,7 +232,7 @@ class MixingEngine(Runner, Engine):
         """Return the result of the wrapped optimizer's step."""
         if self.kept_weights.is_needed:
             update = partial(self.kept_weights.update, self._runner.user_optimizer, update)
-        if not (self.feedback or self._shares_clipping):
+        if not (self.feedback or self._shares_clipping or self._fills_gradients):
             return update() if closure is None else update(closure)
         try:
             return step_between(self.optimizer, update, closure, self._before_update, self._after_update)
@@ -216,6 +248,8 @@ class MixingEngine(Runner, Engine):
             factors = clipping.before_update(self._average_report, skips)
         elif self.feedback and self.feedback.is_measured:
             factors = own_factor(self._runner.gradient_probe)
+        if self._missing and self._fills_gradients:
+            self._missing.fill(self._parameters.tensors, skips)
         if self.feedback:
             if factors is not None:
                 self.feedback.note_clipping(self.optimizer, factors)
@@ -391,6 +425,8 @@ class MixingEngine(Runner, Engine):
                 self._rank_feedback.recover(self._guard)
         if self._clipping:
             self._connect_clipping()
+        if self._missing:
+            self._connect_missing()
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         slots = self.flat.slots_of(tensors)

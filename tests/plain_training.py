@@ -22,7 +22,7 @@ SEED = 5
 
 
 def zoo_config(name, n, folder, **options):
-    options = {"graph": "ring", "seed": SEED, "progress": "none", "device": "cpu", **options}
+    options = {"graph": "ring", "algorithm": "dpsgd", "seed": SEED, "progress": "none", "device": "cpu", **options}
     lr = LRScheduleConfig(scaling="none", decay="none")
     return TrainConfig(model_zoo.__file__, n=n, run=str(folder), data=DataConfig(name), lr=lr, **options)
 

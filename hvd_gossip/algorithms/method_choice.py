@@ -22,19 +22,29 @@ from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.dtypes import INT4
 
 __all__ = [
-    "ON_GRAPH",
     "PRECEDENCE",
+    "UNCORRECTED",
     "Method",
     "Request",
     "choose_method",
+    "graph_spec",
     "method_to_continue",
     "needs_exact_means",
     "stored_name",
 ]
 
-ON_GRAPH = "dpsgd:gain=true"
-"""D-PSGD with allreduce's step sizes."""
-PRECEDENCE = (DPSGD.name, ON_GRAPH, FEW_BITS, AdaptiveGroups.name, GOSSIP, Fallback.name, MeanGradients.name)
+UNCORRECTED = "dpsgd:gain=true"
+"""Gossip on a graph without the momentum correction, which `fit_to_link` cannot apply."""
+PRECEDENCE = (
+    DPSGD.name,
+    UNCORRECTED,
+    GOSSIP_ON_GRAPH,
+    FEW_BITS,
+    AdaptiveGroups.name,
+    GOSSIP,
+    Fallback.name,
+    MeanGradients.name,
+)
 """What a loaded state can ask for. If the states of ranks differ, all of them take the first of these."""
 
 
@@ -77,6 +87,11 @@ class Request(NamedTuple):
         if self.has_graph or self.fit_to_link:
             return False
         return self.is_gossip or (is_auto(self.algorithm) and (self.compression is not INT4 or self.overlap))
+
+    @property
+    def follows_state(self) -> bool:
+        """Whether a loaded state can change the method."""
+        return self.is_open or (self.has_graph and is_auto(self.algorithm))
 
 
 @dataclass(frozen=True)
@@ -122,7 +137,7 @@ def choose_method(
         >>> choose_method(Request(is_script=True)).spec, choose_method(Request(spans_nodes=True)).spec
         ('mean', 'adaptive_groups:bits=auto')
         >>> choose_method(Request(has_graph=True)).spec, choose_method(Request("dpsgd", has_graph=True)).spec
-        ('dpsgd:gain=true', 'dpsgd')
+        ('dpsgd:gain=true,correct_momentum=auto', 'dpsgd')
     """
     spec = choose_spec(request, optimizer, continued)
     compression = None if is_auto(request.compression) else request.compression
@@ -136,8 +151,11 @@ def choose_method(
     if request.fit_to_link:
         algorithm = Streaming(algorithm)
     name = request.algorithm if isinstance(request.algorithm, str) else spec
-    if is_auto(name):
-        name = MEAN if takes_mean else GOSSIP if algorithm.chooses_groups or algorithm.centralized else spec
+    if is_auto(name) and takes_mean:
+        name = MEAN
+    elif is_auto(name):
+        is_gossip = algorithm.chooses_groups or algorithm.centralized or spec == graph_spec(request)
+        name = GOSSIP if is_gossip else spec
 
     is_linear = optimizer is not None and optimizer_kinds.is_linear(optimizer)
     normalizes = optimizer is not None and optimizer_kinds.normalizes(optimizer)
@@ -166,13 +184,13 @@ def choose_spec(
         return typed
     options = typed.partition(":")[2].strip()
     gossip = f"{AdaptiveGroups.name}:{options}" if options else AdaptiveGroups.name
-    if continued == DPSGD.name and not request.is_gossip:
+    if continued in (DPSGD.name, UNCORRECTED) and not request.is_gossip:
         return continued
-    if request.has_graph or request.fit_to_link or (request.is_open and continued == ON_GRAPH):
+    if request.has_graph or request.fit_to_link or (request.is_open and continued == GOSSIP_ON_GRAPH):
         if options and not request.is_open:
             # The options would have no effect on a graph, so the table of compatibility refuses it.
             return gossip
-        return GOSSIP_ON_GRAPH if request.is_gossip and not request.fit_to_link else ON_GRAPH
+        return graph_spec(request)
     if not request.is_open:
         return Allreduce.name
 
@@ -186,6 +204,11 @@ def choose_spec(
         return None
     has_few_bits = request.spans_nodes if continued == GOSSIP else continued in (FEW_BITS, with_few_bits(gossip))
     return with_few_bits(gossip) if has_few_bits and is_auto(request.compression) else gossip
+
+
+def graph_spec(request: Request) -> str:
+    """Return the spec string of gossip on a graph."""
+    return UNCORRECTED if request.fit_to_link else GOSSIP_ON_GRAPH
 
 
 def gradient_format(request: Request, optimizer: torch.optim.Optimizer | None) -> Any:
@@ -207,7 +230,9 @@ def needs_exact_means(optimizer: torch.optim.Optimizer) -> bool:
 
 def stored_name(algorithm: Algorithm) -> str:
     """Return the name under which a state records its algorithm."""
-    return ON_GRAPH if algorithm.name == DPSGD.name and algorithm.uses_gain else algorithm.name
+    if algorithm.name != DPSGD.name or not algorithm.uses_gain:
+        return algorithm.name
+    return GOSSIP_ON_GRAPH if algorithm.capabilities.corrects_momentum else UNCORRECTED
 
 
 def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None:
@@ -218,11 +243,10 @@ def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None
     if method in (Fallback.name, MeanGradients.name):
         # Frameworks save and load a state before the first step, and the script may still set `normalizes_gradients`.
         return method if state.get("step_count") else None
-    if method in (DPSGD.name, ON_GRAPH) and not request.is_gossip:
+    if method == DPSGD.name and not request.is_gossip:
         # With a graph, the arguments have already chosen the step sizes.
         return method if request.is_open else None
-    # Only the momentum correction has a state of its own.
-    if method == ON_GRAPH and state.get("algorithm"):
+    if method == GOSSIP_ON_GRAPH or (method == UNCORRECTED and not request.is_gossip):
         return method
     # The replicas of all other methods differ, so they go on gossiping.
     controller = (state.get("feedback") or {}).get("controller")

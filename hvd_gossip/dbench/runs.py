@@ -84,7 +84,7 @@ class Run:
         if self.centralized:
             backend = self.info.get("allreduce_backend", self.config["allreduce_backend"])
             return f"{name} ({'simulated' if is_simulated else backend})"
-        return f"{name}, {self.config['graph']}" if self.has_graph else shown_name(name)
+        return f"{shown_name(name)}, {self.config['graph']}" if self.has_graph else shown_name(name)
 
     @cached_property
     def experiment(self) -> experiment_file.Outline:

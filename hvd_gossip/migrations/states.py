@@ -43,6 +43,9 @@ SCALARS = ("step", "mu_product", "eta", "mu")
 def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of a runner with today's keys."""
     renamed = {COUNTERS.get(key, key): value for key, value in state.items()}
+    if renamed.get("method") == "dpsgd:gain=true" and renamed.get("algorithm"):
+        # Up to 0.7.0, the name left out the momentum correction, which is the only part with a state of its own.
+        renamed["method"] += ",correct_momentum=auto"
     # D-PSGD was the default of the releases that saved no method.
     return {"method": "dpsgd", **renamed} if state else {}
 

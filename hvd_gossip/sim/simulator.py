@@ -58,8 +58,8 @@ class Simulator(Runner):
         graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.
         algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. With "auto", a graph or a group size
-            selects D-PSGD with allreduce's step sizes, and otherwise the replicas gossip. "mean" takes 4 bits between
-            all replicas. See "Which method runs" in the manual.
+            selects gossip on that graph, and otherwise gossip chooses its own groups. "mean" takes 4 bits between all
+            replicas. See "Which method runs" in the manual.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
             "auto" is None, unless gossip uses few bits, as after `span_nodes`. "int4" averages the gradients in 4 bits,
             as ranks on different nodes do by default.

@@ -103,7 +103,7 @@ def DistributedOptimizer(
         graph: a name with options, such as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. If the algorithm
             needs a graph, "auto" is "exponential" on one node; on several nodes, it sends one model per node and step.
         algorithm: "auto" is "mean", unless another argument needs replicas that differ. With `graph`, `group_size` or
-            `fit_to_link`, it is D-PSGD with allreduce's step sizes, to which "gossip" adds its momentum correction.
+            `fit_to_link`, it is "gossip", which there means D-PSGD with allreduce's step sizes and corrected momentum.
             Otherwise "gossip" takes the options of `AdaptiveGroups`, as in "gossip:tolerance=0.03". "allreduce", the
             other names in `hvd_gossip.algorithms`, and an `Algorithm` run as they are defined.
         allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip import tasks
-from hvd_gossip.algorithms.method_choice import Method, Request, choose_method
-from hvd_gossip.algorithms.registry import GOSSIP, GOSSIP_ON_GRAPH, MEAN
+from hvd_gossip.algorithms.method_choice import Method, Request, choose_method, graph_spec
+from hvd_gossip.algorithms.registry import GOSSIP, MEAN
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
@@ -53,6 +53,7 @@ __all__ = [
     "resolve",
     "run_path",
     "stored",
+    "typed_name",
     "unflatten",
     "warn_of_late_failures",
     "with_method",
@@ -291,17 +292,21 @@ def run_path(config: TrainConfig, n: int) -> Path:
     return Path(default_run(config, n) if config.run is None else config.run).expanduser()
 
 
+def typed_name(config: TrainConfig) -> str:
+    """Return the spec string of a run's method, or "gossip" for gossip on a graph."""
+    spec = method_of(config).spec
+    return GOSSIP if spec == graph_spec(request_of(config)) else spec
+
+
 def default_run(config: TrainConfig, n: int) -> str:
     """Return a run folder named after the main options."""
-    chosen = method_of(config)
-    method = chosen.algorithm
-    spec = GOSSIP if chosen.spec == GOSSIP_ON_GRAPH else chosen.spec
+    method = method_of(config).algorithm
     # Stored runs of local SGD and similar methods have their unused graph in the name, and must still be found.
     graph = "" if method.centralized or method.chooses_groups else f"-{config.graph}"
     wire = "" if config.compression in (AUTO, "none") else f"-{config.compression}"
     wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"
-    name = f"{config.task}{graph}-{spec}{wire}-n{n}{groups}-s{config.seed}"
+    name = f"{config.task}{graph}-{typed_name(config)}{wire}-n{n}{groups}-s{config.seed}"
     return "runs/" + "".join(c if c.isalnum() or c in "-_." else "_" for c in name)
 
 

@@ -143,10 +143,10 @@ class TrainConfig:
     several nodes a graph that sends one model per node and step. ada without options goes from min(n - 1, 112)
     neighbors to 2 within the run. A resumed run keeps its graph."""
     algorithm: str = "auto"
-    """The training algorithm, as NAME:option=value,…. gossip tracks allreduce without a graph, and takes options as in
+    """The training algorithm, as NAME:option=value,…. gossip tracks allreduce. Without a graph, it takes options as in
     gossip:tolerance=0.03. mean averages gradients, in 4 bits between nodes. auto is gossip, or allreduce with
-    compression int4. With graph, group_size or fit_to_link, auto is D-PSGD with the step sizes of allreduce, and gossip
-    adds its momentum correction. adaptive_groups is gossip with exact averages. A resumed run keeps its algorithm.
+    compression int4. With graph, group_size or fit_to_link, gossip is D-PSGD with the step sizes of allreduce and
+    corrected momentum. adaptive_groups is gossip with exact averages. A resumed run keeps its algorithm.
     The other choices are dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
     (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
     delay_by_one, delayed (stale gradients), diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd,

@@ -90,7 +90,7 @@ def name_of(typed: str, config: TrainConfig) -> str:
     """Return the name of a run's method: what the user has typed, or what "auto" has become."""
     if typed != AUTO:
         return typed
-    return GOSSIP if setup.method_of(config).chooses_groups else config.algorithm
+    return GOSSIP if setup.method_of(config).chooses_groups else configuration.typed_name(config)
 
 
 def share_task(config: TrainConfig, ranks: World, size: int) -> Task:

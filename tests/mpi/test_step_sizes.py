@@ -312,12 +312,14 @@ def test_a_layer_that_one_rank_uses_keeps_its_momentum(options):
 
     model, optimizer = build(**options)
     reference = build_model()
-    for step in range(5):
-        reference.zero_grad()
-        for rank, own in enumerate(zip(*batch(step, hvd.size()), strict=True)):
-            (loss(reference, *own) * has_data(rank, step) / hvd.size()).backward()
-        clip_all(reference, step)
-        torch.optim.SGD(reference.parameters(), lr=0.05).step()
+    pooled = OPTIMIZERS["sgd"](reference.parameters())
+    for step in range(8):
+        optimizer.zero_grad()
+        head_loss(model, hvd.rank(), step).backward()
+        optimizer.step()
+        pooled.zero_grad()
+        (sum(head_loss(reference, rank, step) for rank in range(hvd.size())) / hvd.size()).backward()
+        pooled.step()
     torch.testing.assert_close(flat(model), flat(reference))
     assert (model[2].weight.grad is None) == (hvd.rank() > 0)
 
@@ -391,6 +393,41 @@ def test_a_state_of_the_papers_dpsgd_continues_on_a_graph(name, options):
     resumed = hvd.DistributedOptimizer(OPTIMIZERS[name](model.parameters()), **options)
     resumed.load_state_dict(optimizer.state_dict())
     assert train(model, resumed, range(3, 8)).isfinite().all()
+    assert resumed.gossip.step_count == 8
+
+
+@pytest.mark.parametrize("sets_graph", [False, True])
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_a_state_without_the_momentum_correction_continues_without_it(name, sets_graph):
+    model, optimizer = build(name, **ON_GRAPHS[1])
+    train(model, optimizer, range(5))
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+    expected = train(model, optimizer, range(5, 10))
+    model, optimizer = build(name, graph="ring")
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    if sets_graph:
+        optimizer.set_graph("ring")
+    assert torch.equal(train(model, optimizer, range(5, 10)), expected)
+
+
+@pytest.mark.parametrize("options", ON_GRAPHS, ids=str)
+def test_ranks_follow_a_state_that_only_one_has_loaded(options):
+    model, optimizer = build(**options)
+    train(model, optimizer, range(5))
+    model, resumed = build(graph="ring")
+    if hvd.rank() == 0:
+        resumed.load_state_dict(optimizer.state_dict())
+    train(model, resumed, range(5, 8))
+    assert (resumed.gossip.step_count, resumed.gossip.method.spec) == (8, optimizer.gossip.method.spec)
+
+
+def test_dpsgd_continues_a_state_of_the_default():
+    model, optimizer = build(graph="ring")
+    train(model, optimizer, range(5))
+    model, resumed = build(graph="ring", algorithm="dpsgd")
+    resumed.load_state_dict(optimizer.state_dict())
+    train(model, resumed, range(5, 8))
     assert resumed.gossip.step_count == 8
 
 

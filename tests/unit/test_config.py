@@ -27,7 +27,7 @@ FILLED = (
     ("lr.decay", "step", "cosine"),
     ("model", "resnet20", "cnn"),
     ("epochs", 3, 7),
-    ("run", "somewhere", "runs/digits-ring-dpsgd_gain_true-n4-s1"),
+    ("run", "somewhere", "runs/digits-ring-gossip-n4-s1"),
     ("data.batch_size", 1, 11),
     ("optimizer.weight_decay", 0.0, 0.25),
     ("optimizer.name", "adam", "sgd"),
@@ -217,7 +217,9 @@ def test_the_recipe_fills_in_what_the_user_left_out(name: str, value: Any, recip
         "recipe_version": {"lr.scaling": "linear"},
     }.get(name, {})
     assert found == flat(before) | {"n": 4, "algorithm": found["algorithm"], "compression": "none"} | expected
-    assert found["algorithm"] == ("adaptive_groups" if config.graph == "auto" else "dpsgd:gain=true")
+    assert found["algorithm"] == (
+        "adaptive_groups" if config.graph == "auto" else "dpsgd:gain=true,correct_momentum=auto"
+    )
     assert nested(config) == before
 
 

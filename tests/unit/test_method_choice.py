@@ -30,7 +30,7 @@ FEW_BITS = "gossip:bits=auto,delay=true"
         ({"algorithm": "gossip", "spans_nodes": True, "compression": None}, "adaptive_groups", "adaptive_groups"),
         ({"overlap": True}, "adaptive_groups", "adaptive_groups"),
         ({"compression": INT4}, "allreduce", "allreduce"),
-        ({"has_graph": True}, ON_GRAPH, ON_GRAPH),
+        ({"has_graph": True}, CORRECTED, CORRECTED),
         ({"fit_to_link": True}, ON_GRAPH, ON_GRAPH),
         ({"algorithm": "gossip", "has_graph": True}, CORRECTED, CORRECTED),
         ({"algorithm": "gossip", "fit_to_link": True}, ON_GRAPH, ON_GRAPH),
@@ -76,8 +76,8 @@ def dense_ada(steps):
 
 
 @pytest.mark.parametrize("options", [{"graph": "ring"}, {"group_size": 2}], ids=str)
-def test_a_graph_takes_the_papers_steps_with_unclipped_sgd(options):
-    sgd = partial(optim.SGD, lr=0.1, momentum=0.9)
+def test_a_graph_takes_the_papers_steps_with_plain_sgd(options):
+    sgd = partial(optim.SGD, lr=0.1)
     default = train(6, sgd, 10, **options)
     paper = train(6, sgd, 10, algorithm="dpsgd", **options)
     assert torch.equal(default.buffers[0], paper.buffers[0])
@@ -89,7 +89,7 @@ def test_gossip_on_a_graph_corrects_the_momentum_if_there_is_one(momentum):
     sgd = partial(optim.SGD, lr=0.1, momentum=momentum)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        gossip = train(6, sgd, 10, algorithm="gossip", graph="ring")
+        gossip = train(6, sgd, 10, graph="ring")
     named = train(6, sgd, 10, algorithm=f"dpsgd:correct_momentum={momentum > 0}", graph="ring")
     assert torch.equal(gossip.buffers[0], named.buffers[0])
 
@@ -162,6 +162,13 @@ def test_the_simulator_asks_for_the_rule_of_an_unknown_optimizer():
         train(4, optim.Rprop, 1, graph="ring")
 
 
+@pytest.mark.parametrize(
+    ("saved", "corrects"), [({"algorithm": None}, False), ({"algorithm": {"peak_rates": [0.1]}}, True)]
+)
+def test_a_state_of_release_0_7_keeps_its_momentum_correction_or_its_lack(saved, corrects):
+    sim = train(4, partial(optim.SGD, lr=0.1, momentum=0.9), 2, graph="ring")
+    sim.load_state_dict(sim.state_dict() | {"method": ON_GRAPH} | saved)
+    assert sim.method.spec == (CORRECTED if corrects else ON_GRAPH)
 
 
 @pytest.mark.parametrize("kind", ["noise", "constant", "rank one", "equal layers", "one spike"])
@@ -203,7 +210,7 @@ def simulate(folder, *options):
     [
         ([], "adaptive_groups", "algorithm gossip;"),
         (["--algorithm=mean"], "mean", "algorithm mean; averaging gradients in 4 bits"),
-        (["--graph=ring"], ON_GRAPH, "algorithm dpsgd:gain=true on graph ring;"),
+        (["--graph=ring"], CORRECTED, "algorithm gossip on graph ring;"),
         (["--graph=ring", "--algorithm=gossip"], CORRECTED, "algorithm gossip on graph ring;"),
         (["--algorithm=local_sgd"], "local_sgd", "algorithm local_sgd\n"),
     ],
@@ -215,9 +222,10 @@ def test_a_run_prints_the_typed_name_and_stores_the_explicit_one(tmp_path, capsy
 
 
 @pytest.mark.parametrize("graph", [[], ["--graph=ring"]], ids=str)
-def test_a_folder_of_dpsgd_keeps_its_algorithm_and_refuses_gossip(tmp_path, capsys, graph):
-    simulate(tmp_path, "--algorithm=dpsgd", *graph)
-    assert simulate(tmp_path, *graph) == "dpsgd"
+@pytest.mark.parametrize("stored", ["dpsgd", ON_GRAPH])
+def test_a_folder_of_dpsgd_keeps_its_algorithm_and_refuses_gossip(tmp_path, capsys, graph, stored):
+    simulate(tmp_path, f"--algorithm={stored}", *graph)
+    assert simulate(tmp_path, *graph) == stored
     with pytest.raises(SystemExit):
         simulate(tmp_path, "--algorithm=gossip", *graph)
-    assert "algorithm: 'dpsgd', now" in capsys.readouterr().err
+    assert f"algorithm: '{stored}', now" in capsys.readouterr().err

@@ -37,7 +37,7 @@ def results(run):
     ("first", "second", "name"),
     [
         ({}, {"algorithm": "gossip"}, "adaptive_groups"),
-        ({"graph": "ring"}, {"graph": "ring", "algorithm": "dpsgd:gain=true"}, "ring-dpsgd_gain_true"),
+        ({"graph": "ring"}, {"graph": "ring", "algorithm": "gossip"}, "ring-gossip"),
         ({"compression": "int4"}, {"compression": "int4", "algorithm": "allreduce"}, "allreduce-int4"),
     ],
     ids=["gossip", "graph", "int4"],

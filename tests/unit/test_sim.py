@@ -117,7 +117,7 @@ def test_allreduce_steps_with_the_mean_gradient():
 
 
 def test_gossip_is_a_product_with_w_after_the_local_updates():
-    sim = Simulator(network(), N, sgd, graph="exponential")
+    sim = Simulator(network(), N, sgd, graph="exponential", algorithm="dpsgd")
     alone = Simulator(network(), N, sgd, algorithm="solo")
     weights = torch.from_numpy(schedule("exponential", N)(0).matrix().toarray())
     for step in range(4):

@@ -9,8 +9,16 @@ import torch
 
 from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.compatibility import is_named
-from hvd_gossip.algorithms.method_choice import ON_GRAPH, PRECEDENCE, Method, Request, choose_method, method_to_continue
-from hvd_gossip.algorithms.registry import GOSSIP
+from hvd_gossip.algorithms.method_choice import (
+    PRECEDENCE,
+    UNCORRECTED,
+    Method,
+    Request,
+    choose_method,
+    method_to_continue,
+    stored_name,
+)
+from hvd_gossip.algorithms.registry import GOSSIP, GOSSIP_ON_GRAPH
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 
@@ -34,8 +42,8 @@ class Choice(NamedTuple):
     def with_graph(self, graph: object) -> Choice:
         """Return the choice after `set_graph`. A script that calls it never returns to the mean."""
         request = self.request._replace(is_script=False)
-        if is_named(graph):
-            return Choice(request, ON_GRAPH)
+        if is_named(graph) or request.has_graph:
+            return Choice(request, UNCORRECTED if self.continued == UNCORRECTED else GOSSIP_ON_GRAPH)
         return Choice(request, self.continued if self.continued in (FEW_BITS, AdaptiveGroups.name) else None)
 
     def agreed(self, ranks: World, optimizer: torch.optim.Optimizer) -> Choice:
@@ -45,7 +53,7 @@ class Choice(NamedTuple):
             ValueError: on every rank, if no state decides and only some ranks would gossip.
         """
         algorithm = self.method(optimizer).algorithm
-        own = self.continued or (GOSSIP if algorithm.chooses_groups else algorithm.name)
+        own = self.continued or (GOSSIP if algorithm.chooses_groups else stored_name(algorithm))
         methods, continued = zip(*ranks.allgather((own, self.continued)), strict=True)
         gossips = [method == GOSSIP for method in methods]
         if not any(continued) and len(set(gossips)) > 1:

@@ -127,7 +127,7 @@ class OptimizerRunner:
         self.backward_passes = BackwardPasses(passes, self)
         self._choice = choice
         self._is_settled = False
-        self._awaits_agreement = choice.request.is_open
+        self._awaits_agreement = choice.request.follows_state
         self._set_method(choice.method(self.user_optimizer))
         self.reports_payoff = True
         self.names_method = self._world.size > 1
@@ -349,7 +349,7 @@ class OptimizerRunner:
         self.mixers.set_graph(graph, method.algorithm, self.engine.set_schedule)
         self._choice = choice
         self._is_settled = False
-        self._awaits_agreement = choice.request.is_open and not is_named(graph)
+        self._awaits_agreement |= choice.request.is_open and not is_named(graph)
         self._choose_method()
         self.graph_progress.follow(graph)
         self._follow_method()
@@ -463,11 +463,13 @@ class OptimizerRunner:
         self._load_counters(state)
         self.backward_passes.reset(Stage.OWN)
         self.skipped_steps = 0
+        self._choice = self._choice.with_state(upgrade_counters(state))
         if self.mixers.automatic:
             self.mixers.automatic.load_state_dict(state)
-            self._choice = self._choice.with_state(upgrade_counters(state))
             self._is_settled = False
-            self._choose_method()
+        else:
+            self._choice = self._choice.with_graph(self.mixers.graph)
+        self._choose_method()
         self.parameters.load_state_dict(state)
         self.graph_progress.load_state_dict(state)
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.state import AlgorithmState, unpack_state
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.mixing.base import Buffers, copies
@@ -108,7 +109,9 @@ class RankState(AlgorithmState):
 
     def compare_loaded(self, algorithm: Algorithm, step_count: int) -> int:
         """Before the first step, check what the ranks have loaded, and return their common step count."""
-        ranks = self._world.allgather(Loaded(step_count, self.loaded is not None, self._is_foreign))
+        # The momentum correction can begin anew on any rank.
+        has_state = self.loaded is not None and not isinstance(algorithm, DPSGD)
+        ranks = self._world.allgather(Loaded(step_count, has_state, self._is_foreign))
         step_count = common_step_count(ranks, algorithm)
         if any(rank.is_foreign for rank in ranks):
             self.reset()

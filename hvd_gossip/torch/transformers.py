@@ -79,7 +79,8 @@ class GossipTrainer(Trainer):
 
     Args:
         arguments: Passed to `Trainer`.
-        gossip: Keyword arguments for `hvd.DistributedOptimizer`, whose `algorithm` defaults to "gossip" here.
+        gossip: Keyword arguments for `hvd.DistributedOptimizer`, which choose the method as they do there. Without any,
+            the method is "gossip".
         options: Passed to `Trainer`.
 
     Raises:
@@ -97,10 +98,8 @@ class GossipTrainer(Trainer):
             raise collective_error("GossipTrainer cannot be combined with the Trainer's `fsdp` or `deepspeed`.")
         if isinstance(self.optimizer, hvd.GossipOptimizer):
             raise collective_error("GossipTrainer wraps the optimizer itself. Pass a plain one, and gossip={...}.")
-        self._gossip = {"algorithm": "gossip", "backward_passes_per_step": self.args.gradient_accumulation_steps}
-        self._gossip.update(gossip or {})
-        # Counting the tokens of all ranks would make every step wait for the slowest one.
-        self.args.average_tokens_across_devices = False
+        self._gossip: dict[str, Any] = {"backward_passes_per_step": self.args.gradient_accumulation_steps}
+        self._gossip.update(gossip or {"algorithm": "gossip"})
         # Other callbacks may save the final model, or set the graph or the epoch themselves.
         self.callback_handler.callbacks[:0] = [MergeAtEnd(), FollowRun()]
 
@@ -109,6 +108,9 @@ class GossipTrainer(Trainer):
         # In a second call of `train`, accelerate has wrapped it.
         if runner_of(optimizer) is None:
             self.optimizer: Any = hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._gossip)
+            if not self.optimizer.gossip.requested_algorithm.centralized:
+                # Counting the tokens of all ranks would make every step wait for the slowest one.
+                self.args.average_tokens_across_devices = False
         return self.optimizer
 
     def training_step(self, model: Any, *arguments: Any, **options: Any) -> Any:

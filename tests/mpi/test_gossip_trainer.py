@@ -98,6 +98,19 @@ def test_the_hook_and_an_exact_mean_train_the_model_of_ddp():
     assert state.bytes_sent > sent > 0
 
 
+@pytest.mark.parametrize(
+    ("gossip", "name", "counts_all_tokens"),
+    [({}, "gossip", False), ({"graph": "ring"}, "gossip", False), ({"compression": "int4"}, "mean", True)],
+    ids=str,
+)
+def test_any_option_chooses_the_method_as_the_optimizer_does(gossip, name, counts_all_tokens):
+    trainer = build(gossip, max_steps=1, average_tokens_across_devices=True)
+    could_count = trainer.args.average_tokens_across_devices
+    trainer.train()
+    assert trainer.optimizer.optimizer.gossip.method.name == name
+    assert trainer.args.average_tokens_across_devices == (counts_all_tokens and could_count)
+
+
 def test_steps_make_no_collective_calls_of_torch():
     counts = []
     for steps in (2, 5):

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Create the environment, and train 8 replicas on the digits by gossip (the command's default) and by D-PSGD on Ada's
-# graph. Then build Horovod, train the baseline with it, and compare the three runs. Where Horovod does not work, MPI's
+# Create the environment, and train 8 replicas on the digits by gossip on the two papers' graphs, Ada and the random
+# ring. Then build Horovod, train the baseline with it, and compare the three runs. Where Horovod does not work, MPI's
 # allreduce takes its place.
 #
 #   bash mpi_scripts/quickstart.sh [options of hvd-gossip train, for all three runs]
@@ -18,14 +18,14 @@ bash "$here/setup.sh" --horovod-later
 . "$here/env.sh"
 
 # Remove the run folders of an earlier quick start, and nothing else.
-for name in allreduce default ada; do rm -rf -- "${runs:?}/$name"; done
+for name in allreduce ada random_ring; do rm -rf -- "${runs:?}/$name"; done
 job() {
   local name=$1; shift
   printf '\n== %s ==\n' "$name: mpirun -n $ranks hvd-gossip train --run $runs/$name $*"
   mpirun -n "$ranks" hvd-gossip train --run="$runs/$name" "$@"
 }
-job default "$@"
 job ada --graph ada "$@"
+job random_ring --graph random_ring "$@"
 
 echo
 bash "$here/setup.sh"
@@ -40,9 +40,9 @@ if [ "$status" != 0 ] && [ "$status" != 2 ]; then
 fi
 job allreduce --algorithm allreduce --allreduce_backend "$backend" "$@"
 echo
-hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/default" "$runs/ada"
+hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/ada" "$runs/random_ring"
 cat <<END
-run folders: $runs/allreduce $runs/default $runs/ada
+run folders: $runs/allreduce $runs/ada $runs/random_ring
 
 Try next:
   . mpi_scripts/env.sh    (activates the environment in this shell)

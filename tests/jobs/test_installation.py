@@ -100,4 +100,6 @@ def test_the_quick_start_goes_on_without_horovod(tmp_path):
     assert "null byte" not in done.stderr
     assert "goes on with MPI's allreduce\nreason: Horovod cannot be imported (undefined symbol)" in done.stdout
     assert "--algorithm allreduce --allreduce_backend mpi" in done.stdout
-    assert re.search(r"setup \[--horovod-later\].*== default.*setup \[\].*== allreduce", done.stdout, re.DOTALL)
+    assert re.search(
+        r"setup \[--horovod-later\].*== ada.*== random_ring.*setup \[\].*== allreduce", done.stdout, re.DOTALL
+    )

@@ -324,7 +324,7 @@ def test_the_quick_start_uses_the_folder_that_it_is_given(
     subprocess.run(command, env={**stubs, "HVD_GOSSIP_RUNS": word}, cwd=tmp_path, check=True, capture_output=True)
     assert [path.name for path in (tmp_path / word).iterdir()] == ["mine"]
     words = read_words((tmp_path / "words").read_bytes())
-    assert f"--run={word}/ada" in words and words[-3:] == [f"{word}/{x}" for x in ("allreduce", "default", "ada")]
+    assert f"--run={word}/ada" in words and words[-3:] == [f"{word}/{x}" for x in ("allreduce", "ada", "random_ring")]
     assert words.count(WORDS[3]) == 4  # the trial of Horovod, and three runs
 
 

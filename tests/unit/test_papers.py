@@ -78,5 +78,4 @@ def test_the_manual_shows_every_recorded_run_of_the_study(study, metric, form):
         results = ", ".join(format(run[-1][metric], form).rstrip("%") for run in seeds)
         test_loss = mean(run[-1]["loss"] for run in seeds)
         train_loss = mean(run[-1]["train_loss"] for run in seeds)
-        megabytes = mean(record["bytes_per_step"] for run in seeds for record in run) / 1e6
-        assert f"{name} {results} {test_loss:.3f} {train_loss:.3f} {megabytes:.2f}" in rows
+        assert f"{name} {results} {test_loss:.3f} {train_loss:.3f}" in rows

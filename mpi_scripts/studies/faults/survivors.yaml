@@ -2,8 +2,8 @@
 # The replicas die after one third and two thirds of the steps. The data is Debian's package dataset-fashion-mnist.
 folder: runs/faults/survivors
 implementations:
-  four: {graph: ring}
-  six_lose_two: {graph: ring, scales: [6], failures: "4@312,1@624"}
+  four: {algorithm: dpsgd, graph: ring}
+  six_lose_two: {algorithm: dpsgd, graph: ring, scales: [6], failures: "4@312,1@624"}
 scales: [4]
 seeds: [1, 2, 3]
 options:

@@ -3,10 +3,9 @@
 folder: runs/treebank
 implementations:
   allreduce: {algorithm: allreduce}
-  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
-  Ada_dense: {graph: ada}
-  Ada: {graph: "ada:over=3"}
-  ring: {graph: ring}
+  Ada_dense: {algorithm: "dpsgd:gain=true", graph: ada}
+  Ada: {algorithm: "dpsgd:gain=true", graph: "ada:over=3"}
+  ring: {algorithm: "dpsgd:gain=true", graph: ring}
 scales: [24]
 seeds: [1]
 learning_rates: [0.64]

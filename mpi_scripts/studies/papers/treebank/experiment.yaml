@@ -2,13 +2,14 @@ folder: runs/treebank
 implementations:
   allreduce:
     algorithm: allreduce
-  gossip:
-    algorithm: adaptive_groups:bits=auto,delay=true
   Ada_dense:
+    algorithm: dpsgd:gain=true
     graph: ada
   Ada:
+    algorithm: dpsgd:gain=true
     graph: "ada:over=3"
   ring:
+    algorithm: dpsgd:gain=true
     graph: ring
 scales:
 - 24

@@ -18,10 +18,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import torch
 
+from hvd_gossip.graphs.registry import AUTO
 from mpi_scripts.studies.kinds.models import HELD_OUT, KINDS, OTHER_OPTIMIZERS, RARE_GRADIENTS, TUNING
 from mpi_scripts.studies.kinds.runs import (
     ALLREDUCE,
@@ -61,7 +63,7 @@ def compare(results: Results, run: Run, *, saves: bool, resumes: bool) -> None:
     """Train a run, and print how it differs from the paired run of allreduce."""
     if resumes and run.command in results.rows:
         return
-    baseline = baseline_row(results, replace(run, algorithm=ALLREDUCE))
+    baseline = baseline_row(results, replace(run, algorithm=ALLREDUCE, graph=AUTO))
     values = train(run)
     row = {name: cell(value) for name, value in values.items()}
     if not math.isclose(number(row, "first_loss"), number(baseline, "first_loss"), rel_tol=2e-4):
@@ -73,9 +75,10 @@ def compare(results: Results, run: Run, *, saves: bool, resumes: bool) -> None:
         results.add(run.command, values)
     excess = 100 * (number(row, "loss") / number(baseline, "loss") - 1)
     traffic = number(row, "bytes") / number(baseline, "bytes")
+    graph = "" if run.graph == AUTO else f" {run.graph}"
     print(
         f"{describe(run)}  loss {number(row, 'loss'):<8.5g} {row['cpu_seconds']:>5} s  {excess:+7.2f} %  "
-        f"bytes {traffic:.3f}  {run.algorithm}",
+        f"bytes {traffic:.3f}  {run.algorithm}{graph}",
         flush=True,
     )
 
@@ -86,8 +89,9 @@ def study(results: Results, first: Run, arguments: argparse.Namespace) -> None:
     for seed in arguments.seeds:
         baseline = replace(best, seed=seed)
         baseline_row(results, baseline)
-        for algorithm in arguments.algorithms:
-            compare(results, replace(baseline, algorithm=algorithm), saves=arguments.save, resumes=arguments.resume)
+        for algorithm, graph in product(arguments.algorithms, arguments.graphs):
+            run = replace(baseline, algorithm=algorithm, graph=graph)
+            compare(results, run, saves=arguments.save, resumes=arguments.resume)
     has_stored_seeds = arguments.save and FOUR_BITS in arguments.algorithms and tuple(arguments.seeds) == SEEDS
     if has_stored_seeds and needs_more_seeds(results, best):
         add_seeds(results, best, resumes=arguments.resume)
@@ -128,6 +132,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
         default=[FOUR_BITS],
         help="spec strings, where int4 (the default) is the 4-bit mean and auto is gossip",
     )
+    parser.add_argument("--graphs", nargs="+", default=[AUTO], help="spec strings, where ada has its dense start")
     parser.add_argument("--rate", type=float, help="use this learning rate instead of allreduce's best")
     parser.add_argument("--steps", type=int, help="use a schedule of this length instead of the kind's own")
     parser.add_argument("--constant_rate", action="store_true", help="keep the learning rate after the warm-up")

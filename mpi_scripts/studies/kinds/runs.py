@@ -14,6 +14,8 @@ import torch
 from torch import nn
 
 from hvd_gossip.balance.shares import divide
+from hvd_gossip.graphs.fitted_ada import ADA, Length, dense_start, fitted_ada
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator
@@ -40,7 +42,7 @@ TEST_BATCH_SIZE = 250
 
 @dataclass(frozen=True)
 class Run:
-    """The settings of one run. Runs that differ only in algorithm or rate share their batches and initial weights."""
+    """The settings of one run. Runs that differ only in method or rate share their batches and initial weights."""
 
     kind: str
     replicas: int
@@ -49,15 +51,17 @@ class Run:
     seed: int
     algorithm: str = ALLREDUCE
     has_constant_rate: bool = False
+    graph: str = AUTO
 
     @property
     def command(self) -> str:
         """The command that repeats this run, which is also its key in the CSV file."""
         algorithm = shlex.quote(self.algorithm)
         constant = " --constant_rate" if self.has_constant_rate else ""
+        graph = "" if self.graph == AUTO else f" --graphs {shlex.quote(self.graph)}"
         return (
             f"python -m mpi_scripts.studies.kinds.compare --kinds {self.kind} --replicas {self.replicas} "
-            f"--steps {self.steps} --rate {self.rate:g} --seeds {self.seed} --algorithms {algorithm}{constant}"
+            f"--steps {self.steps} --rate {self.rate:g} --seeds {self.seed} --algorithms {algorithm}{constant}{graph}"
         )
 
 
@@ -110,11 +114,13 @@ def build_simulator(run: Run, model: nn.Module, replicas: int, is_balanced: bool
     method = {"algorithm": run.algorithm}
     if run.algorithm == FOUR_BITS:
         method = {"algorithm": ALLREDUCE, "compression": FOUR_BITS}
+    graph = fitted_ada(dense_start(replicas), Length("round", run.steps)) if run.graph == ADA else run.graph
     return SharingSimulator(
         model,
         replicas,
         partial(OPTIMIZERS[kind.optimizer], lr=run.rate),
         partial(weighted_loss, kind) if is_balanced else kind.loss,
+        graph=graph,
         chunk=kind.chunk,
         uneven=kind.has_unused_parameters,
         seed=run.seed,

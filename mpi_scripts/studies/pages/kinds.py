@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +34,8 @@ from mpi_scripts.studies.results import Results
 
 METHODS = {FOUR_BITS: "4-bit mean", GOSSIP: "gossip, exact", FEW_BITS: "gossip, few bits"}
 """The name of each algorithm in the tables."""
+GRAPHS = {"ada": "Ada, dense start", "exponential": "exponential", "random_ring": "random ring", "ring": "ring"}
+GRAPH_ALGORITHMS = ("gossip", "dpsgd")
 CONSTANT_RATE_KINDS = ("words", "recommender", "classes", "cnn", "autoencoder")
 CONSTANT_RATE_REPLICAS = 16
 
@@ -147,6 +150,29 @@ def constant_rate_table(results: Results) -> Table:
     return table
 
 
+def graph_comparisons(results: Results) -> Iterator[tuple[Run, np.ndarray]]:
+    """Yield each run on a graph for which all seeds are stored, with its differences from allreduce in percent."""
+    for baseline in baselines(results, *GRAPH_ALGORITHMS):
+        for graph, algorithm in product(GRAPHS, GRAPH_ALGORITHMS):
+            run = replace(baseline, algorithm=algorithm, graph=graph)
+            if all(replace(run, seed=seed).command in results.rows for seed in SEEDS):
+                yield run, excess_losses(results, run, baseline)
+
+
+def graph_tables(results: Results) -> dict[str, Table]:
+    """Return the median and the worst kind for each graph and algorithm, and a table of all kinds."""
+    found = list(graph_comparisons(results))
+    details = [["model", "optimizer", "replicas", "group", "graph", "algorithm", "difference (%)"]]
+    for run, excess in found:
+        details.append([*description(run), KINDS[run.kind].half, run.graph, run.algorithm, range_text(excess)])
+    summary = [["graph", "algorithm", "median (%)", "worst (%)"]]
+    for graph, algorithm in product(GRAPHS, GRAPH_ALGORITHMS):
+        if means := [excess.mean() for run, excess in found if (run.graph, run.algorithm) == (graph, algorithm)]:
+            cells = [signed(value, "+.1f") for value in (float(np.median(means)), max(means))]
+            summary.append([GRAPHS[graph], algorithm, *cells])
+    return {"graphs": summary, "models on graphs": details}
+
+
 def tables(folder: Path) -> dict[str, Table]:
     """Return the tables by their names on the page."""
     results = Results(FILE, folder)
@@ -156,4 +182,5 @@ def tables(folder: Path) -> dict[str, Table]:
         "models": models_table(found),
         "more seeds": more_seeds_table(results),
         "constant rate": constant_rate_table(results),
+        **graph_tables(results),
     }

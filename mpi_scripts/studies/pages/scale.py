@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from hvd_gossip.dbench import statistics
+from hvd_gossip.graphs.fitted_ada import MAX_START
 from hvd_gossip.utils import plotting
 from mpi_scripts.studies.pages.layout import (
     Cells,
@@ -26,6 +28,13 @@ SCALES = [12, 24, 96, 336, 1008]
 SPARSE = ["exponential", "torus", "ring", "one peer", "random ring", "Ada", "pairs", "node peers"]
 COMPARED = [*SPARSE, "gossip"]
 """Adaptive gossip is more than a graph, so it does not count in the correlations."""
+LARGE_SCALES = [96, 336, 1008]
+ON_GRAPHS = {
+    "Ada, dense start": "Ada dense",
+    "Ada, paper's density": "Ada",
+    "random ring": "random ring",
+}
+"""The graphs on which gossip is compared with `dpsgd`, and the names of the latter's runs."""
 MEASURES = {"neighbors": "neighbors", "gini": "Gini", "consensus_distance": "distance"}
 
 
@@ -57,6 +66,28 @@ def accuracy_table(cells: Cells) -> Table:
     ]
 
 
+def default_table(folder: Path) -> Table:
+    """Return the differences of `dpsgd` and of gossip from allreduce on some graphs, with the peak learning rates."""
+    records = {n: Records(f"fashion/n{n}", folder) for n in LARGE_SCALES}
+    cells = {}
+    for (title, name), algorithm, n in product(ON_GRAPHS.items(), ("dpsgd", "gossip"), LARGE_SCALES):
+        implementation = name if algorithm == "dpsgd" else f"gossip {name}"
+        if n // 9 >= MAX_START:
+            # The paper's density is the dense start.
+            implementation = implementation.removesuffix(" dense")
+        cells[title, algorithm, n] = records[n][implementation]
+    found = paired({key: (accuracies(rows), accuracies(records[key[-1]]["allreduce"])) for key, rows in cells.items()})
+
+    def text(key: tuple[str, str, int]) -> str:
+        return f"{difference_text(found[key])} ({number(cells[key][0], 'rate'):.2g})"
+
+    rows = dict.fromkeys(key[:2] for key in cells)
+    return [
+        ["graph", "algorithm", *(f"{n:,}" for n in LARGE_SCALES)],
+        *([*row, *(text((*row, n)) for n in LARGE_SCALES)] for row in rows),
+    ]
+
+
 def observations_table(tuned: Cells, common: Cells) -> Table:
     """Return Kendall's tau of accuracy and each measure among the graphs of a seed, as the mean over seeds."""
 
@@ -76,7 +107,7 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
 
 
 def loss_table(tuned: Cells) -> Table:
-    """Return what each implementation loses from the smallest scale to the largest, and what it sends there."""
+    """Return what each implementation loses from the smallest scale to the largest, and its worst replica there."""
     least, most = SCALES[0], SCALES[-1]
     names = ["allreduce", *COMPARED]
     found = paired({name: (accuracies(tuned[name, most]), accuracies(tuned[name, least])) for name in names})
@@ -89,7 +120,6 @@ def loss_table(tuned: Cells) -> Table:
             "",
             f"change, {least} to {most:,}",
             "tuned learning rates",
-            f"bytes / allreduce on {most:,}",
             f"worst replica on {most:,}",
         ],
         *(
@@ -97,7 +127,6 @@ def loss_table(tuned: Cells) -> Table:
                 name,
                 difference_text(found[name]),
                 ", ".join(f"{number(tuned[name, n][0], 'rate'):.2g}" for n in SCALES),
-                f"{mean(name, 'bytes') / mean('allreduce', 'bytes'):.1f}",
                 f"{mean(name, 'replicas_worst'):.1f} %",
             ]
             for name in names
@@ -110,6 +139,7 @@ def tables(folder: Path) -> dict[str, Table]:
     tuned, common = read(folder)
     return {
         "tuned rates": accuracy_table(tuned),
+        "graphs": default_table(folder),
         "common rate": accuracy_table(common),
         "losses": loss_table(tuned),
         "correlations": observations_table(tuned, common),

@@ -37,7 +37,7 @@ METHODS: dict[str, methods.Method] = {
     "the mean in 4 bits": partial(methods.default, compression="int4"),
     "allreduce over MPI": partial(methods.gossip, algorithm="allreduce", allreduce_backend="mpi"),
     "D-PSGD": partial(methods.gossip, graph="ring", algorithm="dpsgd"),
-    "D-PSGD with the gain": partial(methods.gossip, graph="ring"),
+    "gossip on a graph": partial(methods.gossip, graph="ring"),
     "gossip": methods.gossip,
     "gossip in few bits": partial(methods.gossip, algorithm="gossip:bits=auto,delay=true"),
 }

@@ -11,6 +11,7 @@ from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.registry import GOSSIP_ON_GRAPH
 from hvd_gossip.mean_gradients import buckets, exchange, reducer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.sim import Simulator
@@ -327,9 +328,9 @@ def test_a_gpu_gets_the_result_of_a_cpu(here, transport, compression, monkeypatc
         ({"compression": hvd.Compression.fp16}, "mean_gradients"),
         ({"algorithm": "allreduce", "compression": "int4"}, "mean_gradients"),
         ({"algorithm": "gossip"}, "adaptive_groups"),
-        ({"algorithm": "gossip", "graph": "ring"}, "dpsgd:gain=true"),
-        ({"graph": "ring"}, "dpsgd:gain=true"),
-        ({"group_size": 1}, "dpsgd:gain=true"),
+        ({"algorithm": "gossip", "graph": "ring"}, GOSSIP_ON_GRAPH),
+        ({"graph": "ring"}, GOSSIP_ON_GRAPH),
+        ({"group_size": 1}, GOSSIP_ON_GRAPH),
         ({"overlap": True}, "adaptive_groups"),
         ({"normalizes_gradients": False}, "adaptive_groups"),
     ],

@@ -101,6 +101,7 @@ class Conventions(NamedTuple):
         fits_metric: whether the loss replaces the default metric of a model that is no classifier.
         expects_conditional_layers: whether batches and simulated optimizers allow for layers that do not always run.
         keeps_16_bits: whether the model of a task file is trained in the dtypes that its constructor has chosen.
+        rules: 2 since release 0.8.0, and 1 before. The properties say what depends on it.
     """
 
     reads_text_verbatim: bool = False
@@ -108,16 +109,22 @@ class Conventions(NamedTuple):
     fits_metric: bool = True
     expects_conditional_layers: bool = True
     keeps_16_bits: bool = False
+    rules: int = 2
 
     @property
     def trains_in_float32(self) -> bool:
         """Whether trained 16-bit parameters become float32. The releases without seeds are older than that rule."""
         return self.seeds_user_code and not self.keeps_16_bits
 
+    @property
+    def weighs_labels(self) -> bool:
+        """Whether all labels of a step have the same weight, instead of all replicas."""
+        return self.rules >= 2
+
 
 def conventions_of(about: Mapping[str, Any]) -> Conventions:
     """Return the conventions of a stored run, given the entries of its about.json."""
-    conventions = Conventions(reads_text_verbatim="digest" not in about["task"])
+    conventions = Conventions(reads_text_verbatim="digest" not in about["task"], rules=about.get("rules", 1))
     # The entry came with the release that converts 16-bit parameters.
     conventions = conventions._replace(keeps_16_bits="epoch_samples" not in about)
     if "files" in about["task"]:
@@ -190,6 +197,26 @@ def state_after_3(state: Values) -> Values:
     return {"optimizer_layout": [[], [], True], "first_loss": None, **state, "replicas": replicas, "current": current}
 
 
+def state_after_4(state: Values) -> Values:
+    """Format 4 has a tensor for the loss of each step, which is NaN for a batch without labels."""
+    # The help of the command line imports this module, but must not import torch.
+    import torch
+
+    def stacked(losses: list[torch.Tensor]) -> Values:
+        values = torch.stack(losses) if losses else torch.empty(0)
+        return {"values": values, "densities": (~values.isnan()).float()}
+
+    replicas = dict(state["replicas"])
+    if "events" in replicas:
+        # Asynchronous replicas have a list each, and all of them may be in the middle of a step.
+        n = len(replicas["augmentation"])
+        replicas["losses"] = list(map(stacked, replicas["losses"] or [[]] * n))
+        replicas["begun"] = [(1.0, 1.0)] * n
+    else:
+        replicas["losses"] = stacked(replicas["losses"])
+    return {**state, "replicas": replicas}
+
+
 class Migration(NamedTuple):
     """What makes the manifest of a checkpoint, and the state of each process, those of the next format."""
 
@@ -201,6 +228,7 @@ MIGRATIONS = (
     Migration(manifest_after_1, state_after_1),
     Migration(unchanged, unchanged),
     Migration(unchanged, state_after_3),
+    Migration(unchanged, state_after_4),
 )
 """From format 1 to format 2, and so on."""
 

@@ -62,6 +62,7 @@ class Gradients:
         obstacle: why the replicas cannot be computed together, once that has been found.
         compared: the kinds of batches for which `vmap` has given the results of a plain replica.
         max_chunk: the largest number of replicas that are computed together if `chunk` is None.
+        weights: the factor of each replica's gradient, `[n]`, or None for 1. A factor of 0 also removes NaN.
     """
 
     def __init__(self, stack: Stack, loss: Loss, chunk: int | None, randomness: str, seed: int) -> None:
@@ -72,6 +73,7 @@ class Gradients:
         recurrent = recurrent_module(stack.model)
         self.obstacle = recurrent and f"{recurrent!r} is recurrent"
         self.max_chunk = stack.n
+        self.weights: Tensor | None = None
         self._frozen = {name: p for name, p in stack.model.named_parameters() if name in stack.frozen}
         self.compared: set[str] = set()
         self._written_buffers: dict[str, list[str]] = {}
@@ -339,6 +341,10 @@ class Gradients:
     def _write(self, rows: Any, gradients: Sequence[Tensor | None]) -> None:
         for view, gradient in zip(self.views, gradients, strict=True):
             view[rows] = 0 if gradient is None else gradient.to_dense()
+        if self.weights is not None:
+            for values in self.values:
+                weights = self.weights[rows, None].to(values.dtype)
+                values[rows] = (values[rows] * weights).where(weights != 0, 0)
         self.present[rows] = self.present.new_tensor([gradient is not None for gradient in gradients])
 
 

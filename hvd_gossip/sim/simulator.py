@@ -246,7 +246,8 @@ class Simulator(Runner):
             if self.algorithm.centralized:
                 self.clip_gradients()
             if self.feedback:
-                self.feedback.loss = losses.abs().nansum()
+                weights = self.gradients.weights
+                self.feedback.loss = (losses if weights is None else losses * weights.to(losses)).abs().nansum()
             is_coupled = bool(self.feedback and self.feedback.is_coupled)
             self.optimizers.fills_gradients = is_coupled or self.method.fills_gradients
             self.finish_step(partial(self.optimizers.update, self.feedback))
@@ -262,15 +263,20 @@ class Simulator(Runner):
         by_tensor = [torch.linalg.vector_norm(tensor, dim=tuple(range(1, tensor.dim()))) for tensor in tensors]
         norms = torch.linalg.vector_norm(torch.stack(by_tensor), dim=0)
         self.unclipped_norms = norms
-        factors = clipping.clip_factor(norms, self._clip_norm)
+        limit: float | Tensor = self._clip_norm
+        if self.gradients.weights is not None and not self.algorithm.centralized:
+            # Clipping must not cancel the weight of a batch.
+            weights = self.gradients.weights[rows].to(norms)
+            limit = limit * weights.where(weights != 0, 1)
+        factors = clipping.clip_factor(norms, limit)
         if self.method.shares_clipping and self.n > 1:
-            factors = self._common_factors(norms, self._clip_norm).where(norms.isfinite(), factors)
+            factors = self._common_factors(norms, limit).where(norms.isfinite(), factors)
         for values in self.gradients.values:
             values[rows].mul_(factors[:, None])
         if self.feedback:
             self.feedback.note_clipping(self.optimizer, factors)
 
-    def _common_factors(self, norms: Tensor, limit: float) -> Tensor:
+    def _common_factors(self, norms: Tensor, limit: float | Tensor) -> Tensor:
         """Return for each replica the factor that clips the mean gradient."""
         dtype = accumulation_dtype(norms.dtype)
         # A sketch copies the gradients that it is given.

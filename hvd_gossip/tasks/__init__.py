@@ -51,6 +51,8 @@ OPTIMIZERS = {"characters": CHARACTERS_RECIPE.optimizer}
 """The optimizers of their recipes, where these are not sgd; options are checked before any data is loaded."""
 LOADED_ONCE = ("imagenet", "wikitext2")
 """Tasks that are slow to load and small once they are loaded. One rank loads them, and sends them to the others."""
+PADDED = ("acoustic",)
+"""Tasks whose samples have different numbers of labels."""
 FOLDER_OPTIONS = {"acoustic": ("labels", "tier", "test"), "characters": ("test",)}
 """The arguments of `load` that say how to read a folder, for the tasks that take any."""
 

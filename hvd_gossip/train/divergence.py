@@ -15,6 +15,7 @@ from hvd_gossip.tasks import Metric, Samples, is_user_task
 from hvd_gossip.tasks.validation import SelectedSamples
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.sampling import Batches
+from hvd_gossip.train.backends.step_losses import Losses
 from hvd_gossip.train.records.entries import loss_name
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.batches import tensors_of
@@ -33,6 +34,7 @@ APART = 1e-3
 """A consensus distance that rounding does not explain."""
 FAR_WORSE = 0.1
 """The difference between the averaged model and its replicas that gets a warning, for a metric in percent."""
+MASK_ADVICE = "If the loss masks labels by hand and a batch can have none, declare that with Task.batch_weight"
 
 
 class Divergence(NamedTuple):
@@ -86,9 +88,10 @@ class DivergenceCheck:
         if all(map(math.isfinite, newest)):
             return False
         if not self._backend.skips_overflows:
-            return any(map(math.isinf, newest)) or not self._backend.has_finite_parameters()
+            return True
         [losses] = self._backend.losses()
-        return len(losses) >= RECENT_STEPS and not losses[-RECENT_STEPS:].isfinite().any()
+        recent = losses.labeled().values[-RECENT_STEPS:]
+        return len(recent) == RECENT_STEPS and not recent.isfinite().any()
 
     def is_in(self, record: dict[str, Any]) -> bool:
         """Return whether an epoch that has ended shows it; False once it is known. All processes call this."""
@@ -96,14 +99,12 @@ class DivergenceCheck:
             return False
         group = self._backend.group
         if self.first_loss is None:
-            own = [abs(float(losses[0])) for losses in self._backend.losses() if len(losses)]
+            labeled = [losses.labeled().values for losses in self._backend.losses()]
+            own = [abs(float(values[0])) for values in labeled if len(values)]
             self.first_loss = max(filter(math.isfinite, chain(*group.allgather(own))), default=0.0)
         if not math.isfinite(record["train_loss"] + record["consensus_distance"]):
             return True
-        counted = self._backend.losses()
-        if not self._backend.skips_overflows:
-            # The mean is finite, so these were batches without labels.
-            counted = [losses[~losses.isnan()] for losses in counted]
+        counted = [losses.labeled().values for losses in self._backend.losses()]
         is_lasting = any(self._first_lasting(losses) is not None for losses in counted)
         return group.allreduce_sum([is_lasting], "look at its losses")[0] > 0
 
@@ -114,14 +115,13 @@ class DivergenceCheck:
         first = int(sound[-1]) + 1 if len(sound) else 0
         return first if len(losses) - first >= max(1, min(RECENT_STEPS, len(losses))) else None
 
-    def _first_bad(self, losses: torch.Tensor) -> int | None:
+    def _first_bad(self, losses: Losses) -> int | None:
         """Return the step of the epoch in which a replica's loss shows that the run has diverged, or None."""
-        if not self._backend.skips_overflows:
-            # A NaN that finite losses follow came from a batch without labels.
-            is_final = (~losses.isfinite()).flip(0).cumprod(0).flip(0).bool()
-            if len(bad := torch.nonzero(losses.isinf() | is_final)):
-                return int(bad[0])
-        return self._first_lasting(losses)
+        values = losses.labeled().values
+        first = self._first_lasting(values)
+        if not self._backend.skips_overflows and len(bad := torch.nonzero(~values.isfinite())):
+            first = int(bad[0])
+        return None if first is None else int(torch.nonzero(losses.has_labels)[first])
 
     def locate(self, steps: int, taken: int) -> Divergence:
         """Return where the run has diverged; all processes call it.
@@ -133,7 +133,7 @@ class DivergenceCheck:
         self._is_located = True
         group = self._backend.group
         own = [
-            (math.isfinite(losses[first]), first, group.rank + index, float(losses[first]))
+            (math.isfinite(losses.values[first]), first, group.rank + index, float(losses.values[first]))
             for index, losses in enumerate(self._backend.losses())
             if (first := self._first_bad(losses)) is not None
         ]
@@ -153,7 +153,8 @@ class DivergenceCheck:
             return f"{found}, with precision fp16 at learning rate {found.lr:g}", "Use bf16 or fp32, or lower --lr.base"
         if found.step == 1 and found.rank is not None:
             return f"{found}, before any update", "Check the data, the model and the loss"
-        return f"{found}, at learning rate {found.lr:g}", "Lower --lr.base"
+        may_be_empty = self._may_hold_nan and found.rank is not None and found.loss is None
+        return f"{found}, at learning rate {found.lr:g}", "Lower --lr.base" + f". {MASK_ADVICE}" * may_be_empty
 
     def _batch_of(self, found: Divergence, epoch: int) -> list[list[int]]:
         """Return the batch of the step, as it is where replicas have shards, for a search to begin with."""
@@ -167,7 +168,7 @@ class DivergenceCheck:
         """Warn once of each sign that a run goes on with a wrong result. All processes call this."""
         backend = self._backend
         if backend.skips_overflows and not self._is_located:
-            own = sum(int((~losses.isfinite()).sum()) for losses in backend.losses())
+            own = sum(int((~losses.labeled().values.isfinite()).sum()) for losses in backend.losses())
             if skipped := backend.group.allreduce_sum([own], "count its skipped steps")[0]:
                 self._warn(
                     "skipped",
@@ -208,6 +209,8 @@ class DivergenceCheck:
             self._warn("test", f"the evaluation is not finite, and in task {self._setup.config.task} {sample}")
         elif self._backend.skips_overflows:
             self._warn("test", "the evaluation is not finite with precision fp16. Use --precision bf16 or fp32.")
+        else:
+            self._warn("test", f"the evaluation is not finite. Check the loss and the metric. {MASK_ADVICE}.")
 
     def warn_of_average(self, record: Mapping[str, Any], kind: str = "averaged") -> None:
         """Warn if the average of the last epoch, or the merged model, is far worse than its replicas."""

@@ -73,6 +73,11 @@ class Setup(NamedTuple):
         return Seeds(seed, with_torch=self.conventions.seeds_user_code)
 
     @property
+    def counts_labels(self) -> bool:
+        """Whether batches of one size may have different numbers of labels."""
+        return tasks.is_user_task(self.config.task) or self.config.task in tasks.PADDED
+
+    @property
     def has_graph(self) -> bool:
         """Whether the algorithm averages on the graph of the configuration."""
         return uses_graph(self.algorithm)

@@ -76,6 +76,7 @@ class RunStart:
             self._extension,
             peak_lr=peak_lr,
             epoch_samples=self._parts.epoch_samples,
+            rules=self._parts.conventions.rules,
             closest_optimizer=closest_builtin(backend.optimizer),
             # On GPUs, NCCL may have taken the place of the library in the configuration.
             **({"allreduce_backend": backend.allreduce_backend} if backend.allreduce_backend else {}),

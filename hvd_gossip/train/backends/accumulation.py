@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
+from hvd_gossip.train.backends.label_weights import Count
 from hvd_gossip.train.backends.sampling import count_batches, cut_batch
 
 __all__ = ["MicroBatches", "accumulate", "split_indices", "weighted_batches"]
@@ -19,10 +20,12 @@ class MicroBatches(NamedTuple):
     Attributes:
         batches: The inputs and targets of each.
         weights: The factors of their losses, which add up to 1.
+        total: The labels and the samples of the step.
     """
 
     batches: list[tuple[Any, Any]]
     weights: list[float]
+    total: Count
 
 
 def split_indices(indices: list[int], batch_size: int, minimum: int) -> list[list[int]]:
@@ -37,12 +40,13 @@ def split_indices(indices: list[int], batch_size: int, minimum: int) -> list[lis
     return [cut_batch(order, number, batch_size, minimum) for number in range(count)]
 
 
-def weighted_batches(batches: list[tuple[Any, Any]], counts: Sequence[float]) -> MicroBatches:
+def weighted_batches(batches: list[tuple[Any, Any]], counts: Sequence[float], samples: int) -> MicroBatches:
     """Weigh batches by what their mean losses are taken over, and drop those in which nothing counts."""
+    total = Count(sum(counts), samples)
     if not any(counts):
-        return MicroBatches(batches[:1], [1.0])
+        return MicroBatches(batches[:1], [1.0], total)
     kept = [batch for batch, count in zip(batches, counts, strict=True) if count]
-    return MicroBatches(kept, [count / sum(counts) for count in counts if count])
+    return MicroBatches(kept, [count / total.labels for count in counts if count], total)
 
 
 def accumulate(

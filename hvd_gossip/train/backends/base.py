@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Protocol
@@ -16,9 +16,7 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.notices import describe_method
-from hvd_gossip.compression.base import all_finite
 from hvd_gossip.metrics.probe import Probe
-from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.gradients import Loss
 from hvd_gossip.train import own_recipe
@@ -26,10 +24,11 @@ from hvd_gossip.train.backends.accumulation import accumulate
 from hvd_gossip.train.backends.computation import Computation, choose_precision, warn_of_float16
 from hvd_gossip.train.backends.device import capability
 from hvd_gossip.train.backends.evaluation import Evaluator
+from hvd_gossip.train.backends.label_weights import LabelWeights
 from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
 from hvd_gossip.train.backends.shards import Shards
-from hvd_gossip.train.backends.step_losses import StepLosses
+from hvd_gossip.train.backends.step_losses import Losses, StepLosses
 from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
 from hvd_gossip.train.config import parse_failures
 from hvd_gossip.train.interruptions import Request, StopCheck, StoppedError
@@ -117,6 +116,7 @@ class Backend(ABC):
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
         self._shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
         self._evaluator = Evaluator(self._setup, self.loader, self._shards, self.computation, device)
+        self._label_weights = LabelWeights(self._setup, group)
         self._epoch_replicas = self._shards.size
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
         self._epoch = 0
@@ -176,19 +176,25 @@ class Backend(ABC):
         return torch.stack([value.reshape(()).float() for value in values])
 
     def _newest_loss(self) -> Tensor | None:
-        return self._losses.tensor()[-1].flatten()[0] if self._losses else None
+        losses = self._first_losses()
+        if not len(losses.values) or not losses.densities[-1].flatten()[0]:
+            return None
+        return losses.values[-1].flatten()[0]
+
+    def _first_losses(self) -> Losses:
+        return self._losses.all()
 
     @abstractmethod
     def _gradient_norm(self) -> Tensor | None:
         """Return the norm that the first replica's gradient had in the last step, before it was clipped."""
 
     def newest_losses(self) -> list[float]:
-        """Return the newest loss of each replica of this process that has had a batch in this epoch."""
-        newest = [losses[-1] for losses in self.losses() if len(losses)]
+        """Return the newest loss of each replica of this process whose last batch has had labels."""
+        newest = [values[-1] for values, densities in self.losses() if len(values) and densities[-1]]
         return torch.stack(newest).tolist() if newest else []
 
     @abstractmethod
-    def losses(self) -> list[Tensor]:
+    def losses(self) -> list[Losses]:
         """Return the losses of each replica of this process in the steps of the epoch, of shape [steps] each."""
 
     @abstractmethod
@@ -287,21 +293,15 @@ class Backend(ABC):
         self.wait_for_averages()
         return Request.NOTHING
 
-    def mean_losses(self) -> list[float | None]:
-        """Return each replica's mean training loss of the epoch; None for one without labeled data."""
-        counted = self.losses()
-        if self.skips_overflows:
-            counted = [losses[losses.isfinite()] if losses.isfinite().any() else losses for losses in counted]
-        elif any(losses.isnan().any() for losses in counted) and self.has_finite_parameters():
-            counted = [losses[~losses.isnan()] for losses in counted]
-        return [float(losses.mean()) if len(losses) else None for losses in counted]
-
-    def has_finite_parameters(self) -> bool:
-        """Return whether the replicas are intact. If so, a loss of NaN was the mean over a batch without labels."""
-        return all(all_finite(as_real(tensor.detach().flatten())) for tensor in self._parameters())
-
-    def _parameters(self) -> Iterable[Tensor]:
-        return (parameter for parameter in self.model.parameters() if parameter.requires_grad)
+    def _mean_losses(self) -> list[tuple[float, float] | None]:
+        """Return each replica's mean training loss and label density in the epoch, or None if it has had no labels."""
+        means = []
+        for losses in self.losses():
+            counted = losses.labeled()
+            if self.skips_overflows and counted.values.isfinite().any():
+                counted = counted.where(counted.values.isfinite())
+            means.append((counted.mean(), float(losses.densities.mean())) if len(counted.values) else None)
+        return means
 
     @property
     def skips_overflows(self) -> bool:
@@ -310,11 +310,12 @@ class Backend(ABC):
 
     def results(self, epoch: int, is_evaluated: bool, check: StopCheck) -> dict[str, Any]:
         """Return losses, what replicas and their mean reach, and their distance; all processes call it."""
-        losses = [loss for replicas in self.group.allgather(self.mean_losses()) for loss in replicas]
-        known = [loss for loss in losses if loss is not None]
+        means = [mean for replicas in self.group.allgather(self._mean_losses()) for mean in replicas]
+        total = sum(loss * density for loss, density in filter(None, means))
+        weight = sum(density for _, density in filter(None, means))
         return {
-            "train_loss": sum(known) / len(known) if known else math.nan,
-            "train_loss_replicas": losses,
+            "train_loss": total / weight if weight else math.nan,
+            "train_loss_replicas": [mean and mean[0] for mean in means],
             **(self.test_results(epoch, check, self._setup.config.evaluate != "averaged") if is_evaluated else {}),
             "consensus_distance": self._consensus_distance(),
         }
@@ -350,9 +351,9 @@ class Backend(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what was recorded of this epoch; a subclass adds its replicas."""
-        return {"losses": self._losses.as_list(), "norms": self.norms.state_dict()}
+        return {"losses": self._losses.state_dict(), "norms": self.norms.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue bit for bit where `state_dict` was taken."""
-        self._losses = StepLosses(loss.to(self._device) for loss in state_dict["losses"])
+        self._losses = StepLosses.from_state(state_dict["losses"], self._device)
         self.norms.load_state_dict(state_dict["norms"])

@@ -67,6 +67,7 @@ class BatchReader:
         channels_last: the memory format of images.
         seeds: for what the datasets of a task file draw in all other cases.
         micro_batch_size: with gradient accumulation, the size of the batches that a training key is divided into.
+        counts_labels: whether a step is returned as `MicroBatches` even without accumulation, for their count.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class BatchReader:
         channels_last: bool = False,
         seeds: Seeds | None = None,
         micro_batch_size: int | None = None,
+        counts_labels: bool = False,
     ) -> None:
         # A worker imports a task file when it unpickles the samples, so they have to come before `augment`.
         self._train = task.train
@@ -83,6 +85,7 @@ class BatchReader:
         self._augment = None if seed is None else task.augment
         self._seed = seed
         self._micro_batch_size = micro_batch_size
+        self._counts_labels = counts_labels or micro_batch_size is not None
         self._minimum = task.min_batch_size
         self._batch_weight = task.batch_weight
         self._seeds = seeds if seeds and any(map(may_draw_numbers, (task.train, task.test))) else Seeds()
@@ -94,17 +97,19 @@ class BatchReader:
         seed = setup.config.seed if setup.task.recipe.seed_batches else None
         data = setup.config.data
         micro_batch_size = data.batch_size if data.step_samples != data.batch_size else None
-        return cls(setup.task, seed, channels_last, setup.seeds, micro_batch_size)
+        return cls(setup.task, seed, channels_last, setup.seeds, micro_batch_size, setup.counts_labels)
 
     def read(self, key: BatchKey) -> Batch:
         """Return a test batch, or the training data of a step."""
-        if key.epoch is None or self._micro_batch_size is None:
+        if key.epoch is None or not self._counts_labels:
             return self._read(key)
-        parts = split_indices(key.indices, self._micro_batch_size, self._minimum)
+        parts = [key.indices]
+        if self._micro_batch_size:
+            parts = split_indices(key.indices, self._micro_batch_size, self._minimum)
         batches = [self._read(BatchKey(indices, key.epoch)) for indices in parts]
         pairs = zip(batches, parts, strict=True)
         counts = [float(self._batch_weight(targets_of(*batch), len(indices))) for batch, indices in pairs]
-        return weighted_batches(batches, counts)
+        return weighted_batches(batches, counts, len(key.indices))
 
     def _read(self, key: BatchKey) -> Batch:
         # A seed does not depend on who reads the batch: a worker, a resumed run, or the heir of a dead rank.

@@ -24,10 +24,11 @@ from hvd_gossip.tasks import is_user_task
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.averaging import copy_mean
 from hvd_gossip.train.backends import device as devices, initial_model
-from hvd_gossip.train.backends.accumulation import MicroBatches
 from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.train.backends.label_weights import zero_gradients
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.optimizer_layout import layout_of
+from hvd_gossip.train.backends.step_losses import Losses
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.interruptions import StopCheck
@@ -129,6 +130,7 @@ class MPIBackend(Backend):
         self.norms = NormRecorder(names, self._measure_norms, config.norms_every)
         self.optimizer.gossip.observers.append(self._observe_norms)
         self._batch: Batch | None = None
+        self._share = 1.0
         self._weight = 1.0
         self._unclipped_norm: Tensor | None = None
         self._recorded_losses = 0
@@ -263,19 +265,22 @@ class MPIBackend(Backend):
         if self._number in self._failures.get(self.optimizer.gossip.step_count, ()):
             os.kill(os.getpid(), signal.SIGKILL)
         self._unclipped_norm = None
-        if isinstance(self._batch, MicroBatches):
-            self.optimizer.set_backward_passes_per_step(len(self._batch.batches))
+        count = self._shards.counts[0]
+        [weight] = self._label_weights([count])
+        self._weight = self._share * (weight or 1.0)
+        if self._batch is not None and self._accumulates:
+            self.optimizer.set_backward_passes_per_step(len(self._batch[0]))
         if self._batch is not None:
             statistics = [tensor for norm in self._batch_norms for tensor in batch_norm.statistics_of(norm)[:2]]
             before = torch.cat(statistics) if statistics else None
-            with self._python_numbers():
+            with self._python_numbers(), zero_gradients(() if weight else self.model.parameters()):
                 loss = self._step_loss(self.computation.loss, self._backward)(self.model, *self._batch)
                 self._backward(loss)
             # The scaler skips a step that overflows, but BatchNorm would keep its infinities for good.
             if before is not None and not loss.isfinite():
                 for tensor, values in zip(statistics, before.split(list(map(len, statistics))), strict=True):
                     tensor.copy_(values)
-            self._losses.append(loss.detach())
+            self._losses.append(loss, count.density)
         if self._scaler.is_enabled() or self._setup.config.optimizer.clip_norm:
             self._unscale_clip_and_step()
         else:
@@ -305,7 +310,7 @@ class MPIBackend(Backend):
     def _clip(self, parameters: list[nn.Parameter], limit: float) -> None:
         gossip = self.optimizer.gossip
         if not gossip.shares_gradients:
-            # Clipping must not cancel the weight of a balanced batch.
+            # Clipping must not cancel the weight of a batch.
             limit *= self._weight
         self._unclipped_norm = nn.utils.clip_grad_norm_(parameters, limit)
 
@@ -321,9 +326,9 @@ class MPIBackend(Backend):
         self._died = [loss._asdict() for loss in new]
         return super().details()
 
-    def losses(self) -> list[Tensor]:
+    def losses(self) -> list[Losses]:
         """Return this replica's losses in the steps of the epoch."""
-        return [self._losses.tensor()]
+        return [self._losses.all()]
 
     def _consensus_distance(self) -> float:
         return hvd.consensus_distance(self.model)

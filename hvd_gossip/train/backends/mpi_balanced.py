@@ -47,7 +47,7 @@ class BalancedMPIBackend(MPIBackend):
         with self._shards.waiting():
             batch = raise_if_error(next(self._batches))
             self._shards.taken += 1
-            self._weight = self._balanced.weight
+            self._share = self._balanced.weight
             return self._shards.prepare(batch, 0, self._epoch, self._shards.taken)
 
     def details(self) -> dict[str, object]:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hvd_gossip.tasks.datasets import augmented
 from hvd_gossip.train.backends.accumulation import MicroBatches
+from hvd_gossip.train.backends.label_weights import Count
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.setup import Setup
@@ -45,6 +46,7 @@ class Shards:
         taken: how many each replica has taken of them, as far as it had one left.
         generators: the random numbers of each replica's augmentation, unless the recipe seeds each batch.
         prefetched: the batches that this process has taken from a shared order, but has not used yet.
+        counts: the labels of each replica's newest batch.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class Shards:
         self._seeds = setup.seeds
         self._seconds = 0.0
         self.prefetched: deque[list[int]] = deque()
+        self.counts: dict[int, Count] = {}
         self.taken = 0
         self.divide(size, own)
         self.seed(own)
@@ -136,6 +139,7 @@ class Shards:
     def load(self) -> list[Batch | None]:
         """Return the next batch of each replica, or None for one that has none left."""
         self.taken += 1
+        self.counts = {}
         with self.waiting():
             return [
                 self.prepare(self._next(batches), row, self._epoch, self.taken) for row, batches in enumerate(self._own)
@@ -153,12 +157,17 @@ class Shards:
     def prepare(self, batch: Batch | None, row: int, epoch: int, step: int) -> Batch | None:
         """Return a batch of the loader as the model of a replica sees it in one step of an epoch."""
         if batch is None:
+            self.counts[row] = Count(0, 0)
             return None
         position = (self.batches[row].rank, epoch, step)
-        if isinstance(batch, MicroBatches):
-            parts = [self._prepare(part, row, *position, number) for number, part in enumerate(batch.batches)]
-            return MicroBatches(parts, batch.weights)
-        return self._prepare(batch, row, *position)
+        if not isinstance(batch, MicroBatches):
+            self.counts[row] = Count()
+            return self._prepare(batch, row, *position)
+        self.counts[row] = batch.total
+        if self._data.step_samples == self._data.batch_size:
+            return self._prepare(batch.batches[0], row, *position)
+        parts = [self._prepare(part, row, *position, number) for number, part in enumerate(batch.batches)]
+        return parts, batch.weights
 
     def _prepare(self, batch: Batch, row: int, *position: int) -> Batch:
         return self._inputs(batch, self.generators[row], *position), map_tensors(self._uploads.copy, batch[1])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -30,7 +30,7 @@ from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.clocks import attach_clock
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.optimizer_layout import layout_of
-from hvd_gossip.train.backends.step_losses import StepLosses
+from hvd_gossip.train.backends.step_losses import Losses, StepLosses
 from hvd_gossip.train.backends.task_model import check_simulated_model
 from hvd_gossip.train.backends.vmap_defaults import count_fitting_replicas
 from hvd_gossip.train.config import remaining_failures
@@ -136,7 +136,7 @@ class SimulatedBackend(Backend):
         self._loaded = [None if row in dead else batch for row, batch in enumerate(self._loaded)]
         if algorithm.centralized:
             # Without the mean gradient nobody updates its parameters.
-            self._losses.append(self.sim.gradients.compute(self._loaded))
+            self._step_with(self.sim.gradients.compute)
             self._observe_norms()
             self.sim.step_count += 1
         else:
@@ -148,11 +148,11 @@ class SimulatedBackend(Backend):
             )
             alone = IdentityMixer(self.replicas, Traffic()) if is_coupled else MatrixMixer(no_edges)
             self.sim.mixer = alone
-            self._losses.append(self.sim.step(self._loaded))
+            self._step_with(self.sim.step)
             self.sim.mixer = mixer
         self._shards.lose(dead, self._shards.taken)
         self._epoch_steps = max(self._shards.lengths)
-        self._losses = StepLosses(losses[rows] for losses in self._losses.tensor())
+        self._losses = StepLosses(self._losses.of_replicas(rows))
         self.norms.keep(rows)
         self._died.append({"ranks": [self._numbers[row] for row in dead], "left": len(rows), "seconds": 0.0})
         self._keep(rows)
@@ -185,28 +185,33 @@ class SimulatedBackend(Backend):
             self._lose([self._numbers.index(number) for number in dead])
             return
         if self._clock is None:
-            self._losses.append(self.sim.step(self._loaded))
+            self._step_with(self.sim.step)
             return
         with self._clock.step(self.sim.step_count, np.array([batch is not None for batch in self._loaded])):
-            self._losses.append(self.sim.step(self._loaded))
+            self._step_with(self.sim.step)
+
+    def _step_with(self, compute: Callable[[list[Batch | None]], Tensor]) -> None:
+        """Compute the loaded batches with their weights, and record the losses."""
+        counts = list(self._shards.counts.values())
+        weights = self._label_weights(counts)
+        if any(weight != 1 for weight, count in zip(weights, counts, strict=True) if count.samples):
+            self.sim.gradients.weights = torch.tensor(weights, dtype=torch.float64, device=self._device)
+        self._losses.append(compute(self._loaded), [count.density for count in counts])
+        self.sim.gradients.weights = None
 
     def details(self) -> dict[str, Any]:
         """Return what virtual time shows since the last call, and which replicas have died or been replaced."""
         clock = {} if self._clock is None else clock_entries(self._clock.seconds, self._clock.pace)
         return {**clock, **super().details()}
 
-    def _parameters(self) -> Iterable[Tensor]:
-        return self.sim.stack.buffers
-
     def _gradient_norm(self) -> Tensor | None:
         if self.sim.unclipped_norms is not None:
             return self.sim.unclipped_norms[0]
         return total_norm([view[0] for view in self.sim.gradients.views])
 
-    def losses(self) -> list[Tensor]:
+    def losses(self) -> list[Losses]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
-        losses = self._losses.tensor()
-        return [losses[:length, i] for i, length in enumerate(self._shards.lengths)]
+        return [self._losses.of_replicas(i, length) for i, length in enumerate(self._shards.lengths)]
 
     def _consensus_distance(self) -> float:
         return self.sim.stack.consensus_distance()

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
 
-from torch import Tensor
+import torch
 
 from hvd_gossip.train.backends.clocks import event_simulator
 from hvd_gossip.train.backends.loading import Batch, BatchKey, BatchReader
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
-from hvd_gossip.train.backends.step_losses import StepLosses
+from hvd_gossip.train.backends.step_losses import Losses, StepLosses
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["AsynchronousSimulation", "Passes"]
@@ -64,6 +65,10 @@ class AsynchronousSimulation(SimulatedBackend):
         self._passes = [Passes(order, self.loader.reader) for order in self._orders()]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
         self._epoch_losses: list[StepLosses] = []
+        # The label density and the weight of each replica's batches whose losses are not recorded yet.
+        self._begun: list[deque[tuple[float, float]]] = [deque() for _ in range(self.replicas)]
+        if setup.counts_labels:
+            self.sim.gradients.weights = torch.ones(self.replicas, dtype=torch.float64, device=self._device)
 
     def _orders(self) -> list[Batches]:
         """Return the batches of each replica, or those that all share."""
@@ -77,7 +82,16 @@ class AsynchronousSimulation(SimulatedBackend):
         with self._shards.waiting():
             passes = self._passes[replica % len(self._passes)]
             batch = passes.next()
-            return self._shards.prepare(batch, replica, passes.epoch, passes.position)
+            prepared = self._shards.prepare(batch, replica, passes.epoch, passes.position)
+        count = self._shards.counts[replica]
+        [weight] = self._label_weights([count])
+        self._begin(replica, count.density, weight)
+        return prepared
+
+    def _begin(self, replica: int, density: float, weight: float) -> None:
+        self._begun[replica].append((density, weight))
+        if self.sim.gradients.weights is not None:
+            self.sim.gradients.weights[replica] = weight
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Let graphs and records belong to an epoch, of which so many steps are done."""
@@ -95,16 +109,17 @@ class AsynchronousSimulation(SimulatedBackend):
     def step(self) -> None:
         """Let all replicas together take n gradient steps."""
         for rank, loss in self._events.run(self.replicas):
-            self._epoch_losses[rank].append(loss)
+            density, _ = self._begun[rank].popleft()
+            self._epoch_losses[rank].append(loss, density)
         self.norms.observe(self.sim.step_count + 1, is_last=not self._steps_left)
         self.sim.step_count += 1
 
-    def _newest_loss(self) -> Tensor | None:
-        return next((losses.tensor()[-1] for losses in self._epoch_losses if losses), None)
+    def _first_losses(self) -> Losses:
+        return next(filter(None, self._epoch_losses), StepLosses()).all()
 
-    def losses(self) -> list[Tensor]:
+    def losses(self) -> list[Losses]:
         """Return each replica's losses in the steps of the epoch that it has finished."""
-        return [losses.tensor() for losses in self._epoch_losses]
+        return [losses.all() for losses in self._epoch_losses]
 
     def details(self) -> dict[str, Any]:
         return clock_entries(self._events.seconds, self._events.pace)
@@ -115,7 +130,8 @@ class AsynchronousSimulation(SimulatedBackend):
             "events": self._events.state_dict(),
             "augmentation": self._shards.random_states(),
             "passes": [(passes.epoch, passes.position) for passes in self._passes],
-            "losses": [losses.as_list() for losses in self._epoch_losses],
+            "losses": [losses.state_dict() for losses in self._epoch_losses],
+            "begun": [begun[-1] if begun else None for begun in self._begun],
             "norms": self.norms.state_dict(),
         }
 
@@ -124,5 +140,8 @@ class AsynchronousSimulation(SimulatedBackend):
         self._shards.set_random_states(state_dict["augmentation"])
         for passes, (epoch, position) in zip(self._passes, state_dict["passes"], strict=True):
             passes.set(epoch, position)
-        self._epoch_losses = [StepLosses(losses) for losses in state_dict["losses"]]
+        self._epoch_losses = [StepLosses.from_state(losses, self._device) for losses in state_dict["losses"]]
+        for replica, begun in enumerate(state_dict["begun"]):
+            if begun:
+                self._begin(replica, *begun)
         self.norms.load_state_dict(state_dict["norms"])

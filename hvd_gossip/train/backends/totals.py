@@ -16,7 +16,6 @@ from hvd_gossip.tasks.metrics import Accumulator, parts_of, state_merges
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.entries import Scores
-from hvd_gossip.utils.batches import tensors_of
 
 __all__ = ["LoadedBatch", "Totals", "batch_totals", "can_be_divided", "count_sums"]
 
@@ -80,23 +79,7 @@ def weighted_loss(task: Task, outputs: Any, targets: Any, samples: int, device: 
         return zero, zero
     loss = function(outputs, targets).to(device).double().reshape(())
     weight = task.batch_weight(targets, samples) * torch.ones_like(loss)
-    if task.files is not None:
-        weight = weight.masked_fill(loss.isnan() & may_be_empty(outputs, targets), 0)
     return (loss * weight).where(weight > 0, 0), weight
-
-
-def may_be_empty(outputs: Any, targets: Any) -> Tensor | bool:
-    """Return whether a loss of NaN is the 0/0 of a mask in the user's code, because predictions and targets are finite.
-
-    A model that returns only its loss could hide NaN. Its labels must all be the same.
-    """
-    predictions = [tensor for tensor in tensors_of(outputs) if tensor.is_floating_point() and tensor.numel() > 1]
-    if not predictions:
-        labels = integer_labels(targets)
-        return labels is not None and (labels == labels.flatten()[:1].sum()).all()
-    tensors = [*predictions, *(tensor for tensor in tensors_of(targets) if tensor.is_floating_point())]
-    dense = (tensor.values() if tensor.is_nested else tensor for tensor in tensors)
-    return torch.stack([tensor.sum(dtype=torch.float32).to(predictions[0].device) for tensor in dense]).isfinite().all()
 
 
 class Totals:

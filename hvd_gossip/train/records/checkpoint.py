@@ -30,7 +30,7 @@ from hvd_gossip.utils.terminal import shell_path
 
 __all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
 
-FORMAT = 4
+FORMAT = 5
 """A new one needs a migration in `migrations.runs`, and stored examples in the tests."""
 MANIFEST = "manifest.json"
 NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")

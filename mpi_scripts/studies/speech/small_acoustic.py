@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.tasks import Recipe, Task
+from hvd_gossip.tasks import BatchWeight, Recipe, Task
 from hvd_gossip.tasks.acoustic import acoustic
 
 VOICE = "/usr/share/festival/voices/russian/msu_ru_nsh_clunits"
@@ -48,5 +48,7 @@ def task(folder: str | None) -> Task:
         name="small_acoustic",
         models={"blstm": lambda: UnrolledBLSTM(features=40, cells=24, classes=51)},
         target=None,
+        # As in the paper, all replicas have the same weight, so the few frames of padding count too.
+        batch_weight=BatchWeight(ignore_index=-1),
         recipe=Recipe(epochs=8, batch_size=8, lr=0.01, warmup_epochs=1.0),
     )

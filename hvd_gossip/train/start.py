@@ -12,12 +12,12 @@ from hvd_gossip.train.extension import loaded_files
 from hvd_gossip.train.optimizers import closest_builtin
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.checkpoint import Checkpoints, Saved, complete_checkpoints, read_files
-from hvd_gossip.train.records.checksums import check_finished, record_checksums
+from hvd_gossip.train.records.checksums import check_continuation, record_checksums
 from hvd_gossip.train.records.data_record import describe_data, record_data
 from hvd_gossip.train.records.entries import EpochState
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.merged import MERGED
-from hvd_gossip.train.records.run_folder import CONFIG, read_config, save_about
+from hvd_gossip.train.records.run_folder import ABOUT, CONFIG, read_config, save_about
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.state import TrainState
 from hvd_gossip.utils.terminal import shell_path
@@ -59,10 +59,11 @@ class RunStart:
         config = self._config
         backend = self._backend
         if config.keep_epochs and config.init_from and not (self._folder / CONFIG).exists():
-            # The part after a finished run is refused before it has a folder.
+            # A new part is refused before it has a folder.
             origin = Path(config.init_from).expanduser()
-            if initial_model.newest(origin)[0].epoch >= self._epochs:
-                check_finished(origin, self._parts.task, self._extension)
+            is_finished = initial_model.newest(origin)[0].epoch >= self._epochs
+            if (origin / ABOUT).exists():
+                check_continuation(origin, self._parts.task, self._extension, is_finished)
         self._recorder.claim()
         self._describe(f"peak learning rate {peak_lr:.3g} ({lr_reason})")
         record_data(self._folder, backend.task)
@@ -129,7 +130,7 @@ class RunStart:
         """Compare code and data with those of the run that has trained the epochs that are done, and record them."""
         task = self._parts.task
         if origin and done >= self._epochs:
-            from_first(self._group, lambda: check_finished(origin, task, self._extension))
+            from_first(self._group, lambda: check_continuation(origin, task, self._extension, True).samples)
         if origin != self._folder or done < self._epochs:
             from_first(self._group, lambda: record_checksums(self._folder, task, self._extension, origin, done))
 

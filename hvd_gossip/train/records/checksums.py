@@ -1,6 +1,7 @@
 """The checksums of a run's code and data in about.json, and the rule for a run that finds other ones.
 
-A finished run is refused. An unfinished run goes on with a warning, and records the change.
+Other data is refused, and so is other code for a finished run. An unfinished run goes on with other code, warns, and
+records the change.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = [
     "Checksums",
     "changed_code",
     "changed_data",
-    "check_finished",
+    "check_continuation",
     "checksums_in",
     "describe_changes",
     "have_changed",
@@ -134,26 +135,35 @@ def describe_changes(checksums: Checksums) -> list[str]:
     return texts
 
 
-def check_finished(folder: Path, task: Task, extension: Mapping[str, str] | None) -> None:
-    """Check that the results of a finished run are those of this task and extension.
+def check_continuation(folder: Path, task: Task, extension: Mapping[str, str] | None, is_finished: bool) -> Checksums:
+    """Check that a run's epochs may count for this task and extension, and return the checksums of these.
 
     Raises:
-        ValueError: they are not.
+        ValueError: the data has changed, or the code of a run that is finished.
     """
     stored = read_checksums(folder)
-    if changed := changed_parts(stored, take_checksums(task, extension, stored)):
-        has_model = complete_checkpoints(folder / "checkpoints")
-        advice = f" To start from its model, add --init_from {shell_path(folder)}." if has_model else ""
+    now = take_checksums(task, extension, stored)
+    has_model = complete_checkpoints(folder / "checkpoints")
+    advice = "Choose another folder with --run."
+    if has_model:
+        advice += f" To start from its model, add --init_from {shell_path(folder)}."
+    if is_finished and (changed := changed_parts(stored, now)):
         raise ValueError(
             f"{folder} is finished, but {have_changed(changed)} since it was trained, so its results are out of date. "
-            f"Choose another folder with --run.{advice}"
+            + advice
         )
+    if changed := changed_data(stored, now):
+        raise ValueError(
+            f"{folder} cannot be continued: {have_changed(changed)} since it was trained, so its model may have seen "
+            f"the new test set. {advice}"
+        )
+    return now
 
 
 def record_checksums(
     folder: Path, task: Task, extension: Mapping[str, str] | None, origin: Path | None = None, epoch: int = 0
 ) -> None:
-    """Store the checksums with which a run is about to train, and warn if its earlier epochs had others.
+    """Store the checksums with which a run is about to train, and warn if its earlier epochs had other code.
 
     Args:
         folder: the run folder.
@@ -161,19 +171,21 @@ def record_checksums(
         extension: the checksums of its files, if the run has one.
         origin: the run that has trained the earlier epochs, if there are any. It may be this one.
         epoch: the number of those epochs.
+
+    Raises:
+        ValueError: they had other data.
     """
     stored = read_checksums(origin) if origin and (origin / ABOUT).exists() else None
-    now = take_checksums(task, extension, stored)
+    now = check_continuation(origin, task, extension, False) if origin and stored else take_checksums(task, extension)
     if stored:
         now.changes.extend(stored.changes)
     if stored and (changed := changed_parts(stored, now)):
         now.changes.append({"epoch": epoch, "what": changed})
-        risk = " The model may have been trained on the new test set." if changed_data(stored, now) else ""
         earlier = "the run" if origin == folder else origin
         advice = "choose another folder with --run" if origin == folder else "leave out --keep_epochs in a new run"
         warnings.warn(
-            f"{folder}: {have_changed(changed)} since {earlier} was trained. The remaining epochs use the new code and "
-            f"data, and reports will say so.{risk} To train all epochs with them, {advice}.",
+            f"{folder}: {have_changed(changed)} since {earlier} was trained. The remaining epochs use the new code, and "
+            f"reports will say so. To train all epochs with it, {advice}.",
             stacklevel=2,
         )
     write_about(folder, read_about(folder) | {"checksums": {"format": FORMAT, **now._asdict()}})

@@ -28,7 +28,7 @@ from hvd_gossip.tasks.base import Samples
 from hvd_gossip.utils.model_state import GENERATORS, IMMUTABLE, is_users_module, read, write
 from hvd_gossip.utils.seeding import seeded
 
-__all__ = ["Fingerprint", "fingerprint", "is_same_data"]
+__all__ = ["Fingerprint", "fingerprint", "is_same_data", "spread_indices", "summarize"]
 
 Fingerprint = dict[str, Any]
 """The "length" of a dataset, and its "rounds"."""
@@ -142,6 +142,14 @@ def is_close(first: str, second: str) -> bool:
     exact, total, error = first.split()
     other_exact, other_total, other_error = second.split()
     return exact == other_exact and abs(float(total) - float(other_total)) <= max(float(error), float(other_error))
+
+
+def summarize(batch: Any) -> dict[str, int]:
+    """Return a checksum of the shapes, integers and text in each part of a batch."""
+    summaries: dict[str, Summary] = {}
+    for part, value in parts_of(batch, "", set()):
+        summaries.setdefault(part, Summary()).add(value)
+    return {part: summary.exact for part, summary in summaries.items()}
 
 
 def read_round(samples: Samples, indices: list[int], generators: list[Any]) -> dict[str, str]:

@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.gradients import Loss
+from hvd_gossip.tasks import is_user_task
 from hvd_gossip.train import own_recipe
 from hvd_gossip.train.backends.accumulation import accumulate
 from hvd_gossip.train.backends.computation import Computation, choose_precision, warn_of_float16
@@ -27,6 +28,7 @@ from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.label_weights import LabelWeights
 from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
+from hvd_gossip.train.backends.same_data import check_ranks, check_workers
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.step_losses import Losses, StepLosses
 from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
@@ -104,6 +106,7 @@ class Backend(ABC):
         take: Callable[[int], int] | None = None,
     ) -> None:
         self.group, self._device, self._rows = group, device, rows
+        check_ranks(group, setup.task, setup.config.task)
         built = group.run_collectively(lambda: group.warn_on_rank_0(lambda: build_model(setup, device)))
         self.model: nn.Module = built[0]
         self._setup: Setup = built[1]
@@ -151,7 +154,10 @@ class Backend(ABC):
             busy = 1 if is_on_gpu else torch.get_num_threads()
             workers = fit_workers(recipe.workers, cores - busy, self.group.local_size)
         reader = BatchReader.of(self._setup, self.computation.channels_last)
-        return Loader(reader, loader_options(workers, config.seed, self.group.rank, is_on_gpu), self._rows)
+        loader = Loader(reader, loader_options(workers, config.seed, self.group.rank, is_on_gpu), self._rows)
+        if workers and is_user_task(config.task):
+            check_workers(loader, self.task, config.task)
+        return loader
 
     def reset_data_seconds(self) -> float:
         """Return how long training has waited for data since the last call."""

@@ -36,7 +36,7 @@ def is_metadata(path: Path) -> bool:
 
 
 def read_documents(path: Path) -> Iterator[str]:
-    """Yield the text of each record. A text that is null is empty.
+    """Yield the text of each record. A text that is null is empty, unless another field may hold it.
 
     Raises:
         ValueError: the file is not valid JSON, a record has no text, or more than a few texts are null.
@@ -45,6 +45,13 @@ def read_documents(path: Path) -> Iterator[str]:
     for number, record in enumerate(read_records(path), start=1):
         text = text_of(record)
         nulls += text is None
+        if text is None and has_words(record):
+            other = next(key for key, value in record.items() if has_words(value))
+            # An export that merges several schemas has the text of some records in another field.
+            raise ValueError(
+                f"{path}, record {number}: {FIELD!r} is null, but {other!r:.100} holds text. Move the text to "
+                f"{FIELD!r}, or remove the record."
+            )
         if isinstance(text, str):
             yield text.replace("\r\n", "\n").replace("\r", "\n")
         elif text is not None:
@@ -52,9 +59,15 @@ def read_documents(path: Path) -> Iterator[str]:
                 f"{path}, record {number} has no string field {FIELD!r}: {record!r:.100}. Put the text in that field, "
                 "or remove the record."
             )
-    # An export that merges several schemas has the text of some records in another field.
     if nulls > 1 + MAX_SKIPPED * number:
         raise ValueError(f"{path}: {FIELD!r} is null in {nulls:,} of {number:,} records. Fill it in, or remove them.")
+
+
+def has_words(value: Any) -> bool:
+    """Return whether a JSON value is or contains a string that is not blank."""
+    if isinstance(value, dict | list):
+        return any(map(has_words, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str) and bool(value.strip())
 
 
 def text_of(record: Any) -> object:

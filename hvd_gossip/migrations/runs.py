@@ -121,6 +121,11 @@ class Conventions(NamedTuple):
         """Whether all labels of a step have the same weight, instead of all replicas."""
         return self.rules >= 2
 
+    @property
+    def checks_recipes(self) -> bool:
+        """Whether metrics that depend on the batch, and schedules that end too early, are refused."""
+        return self.rules >= 2
+
 
 def conventions_of(about: Mapping[str, Any]) -> Conventions:
     """Return the conventions of a stored run, given the entries of its about.json."""

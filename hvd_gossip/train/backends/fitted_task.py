@@ -22,6 +22,7 @@ from hvd_gossip.tasks.metrics import LOSS, MetricSet, parts_of
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.backends.evaluation import evaluate
 from hvd_gossip.train.backends.loading import Batch
+from hvd_gossip.train.backends.metric_check import check_per_sample
 from hvd_gossip.train.backends.totals import Totals
 from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, training_batch, trial
 from hvd_gossip.train.options import TrainConfig
@@ -119,13 +120,14 @@ def fit_task(model: nn.Module, setup: Setup, device: torch.device) -> tuple[Task
         if task.batch_weight.class_weights is None and task.batch_weight == BatchWeight():
             task = dataclasses.replace(task, batch_weight=fit_weight(task, training, test))
         scores = try_metrics(model, task, test, device)
-    model.train()
     if isinstance(task.metric, MetricSet) and scores.metrics:
         # Only now are the keys of a dict from `compute` known.
         task = dataclasses.replace(task, metric=dataclasses.replace(task.metric, name=next(iter(scores.metrics))))
     check_metric(config.task, task.metric, list(scores.metrics)[1:])
-    with trial(model, device), test.observer.watching():
-        warn_of_repeated_values(task, test, title_of(config))
+    if setup.conventions.checks_recipes:
+        with explained(title_of(config)), trial(model, device):
+            check_per_sample(model, task, device)
+    model.train()
     warn_of_unused_entries(model, training, test, title_of(config))
     return task, training.samples
 
@@ -284,8 +286,8 @@ def try_metrics(model: nn.Module, task: Task, test: Pass, device: torch.device) 
     found = Totals(task, device)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        found.update_sums(test.outputs, test.targets, test.samples)
         with test.observer.watching():
+            found.update_sums(test.outputs, test.targets, test.samples)
             found.update_objects(test.outputs, test.targets)
         try:
             scores = found.compute()
@@ -314,14 +316,3 @@ def warn_of_unused_entries(model: nn.Module, training: Pass, test: Pass, title: 
         used |= {key for key, value in each.inputs.items() if each.observer.has_read(value)}
     if unused := [key for key, value in training.inputs.items() if isinstance(value, Tensor) and key not in used]:
         warnings.warn(f"{title}: forward does not take {', '.join(map(repr, unused))}, which is unused.", stacklevel=1)
-
-
-def warn_of_repeated_values(task: Task, test: Pass, title: str) -> None:
-    """Warn of a `Metric` that passes off the value of a batch as that of each sample."""
-    for name, part in parts_of(task.metric).items():
-        if isinstance(part, Metric) and part.per_sample(test.outputs, test.targets).stride() == (0,):
-            warnings.warn(
-                f"{title}: the metric {name!r} repeats one value for all samples of a batch, so its score is a mean "
-                "over batches. For the value of the whole test set, use an object with update, compute and reset.",
-                stacklevel=1,
-            )

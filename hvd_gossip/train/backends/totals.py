@@ -17,7 +17,7 @@ from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.entries import Scores
 
-__all__ = ["LoadedBatch", "Totals", "batch_totals", "can_be_divided", "count_sums"]
+__all__ = ["LoadedBatch", "Totals", "batch_totals", "can_be_divided", "count_sums", "mean_metrics"]
 
 State = tuple[Tensor, dict[str, dict[str, Any]]]
 """The sums of `Totals`, and the state of each metric object."""

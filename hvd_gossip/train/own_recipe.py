@@ -23,7 +23,6 @@ from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
 from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
-from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "OwnScheduler",
@@ -34,6 +33,11 @@ __all__ = [
     "prepare",
     "simulated_optimizers",
 ]
+
+NEGLIGIBLE = 0.01
+MIN_LATE_STEPS = 8
+TRIED_STEPS = 20_000
+"""A schedule is tried for at most this many steps, which take about a quarter of a second."""
 
 
 def check_options(config: TrainConfig, task: Task) -> None:
@@ -128,12 +132,15 @@ def use_plain_numbers(optimizer: Optimizer) -> None:
                 options[name] = value.item()
 
 
-def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_gain: bool) -> list[str]:
+def prepare(
+    config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_gain: bool, checks_schedule: bool
+) -> list[str]:
     """Try the task's functions. Freeze the parameters that its optimizer leaves out, and return their names.
 
     Raises:
         ValueError: A function fails, or ignores the learning rate, so that a search for one would compare equal runs.
             Or the method is to take allreduce's step sizes (`uses_gain`), but has no rule for the optimizer.
+            Or the schedule ends long before the run (`checks_schedule`).
     """
     assert config.lr.base
     first = local_optimizer(config, task, model, config.lr.base)
@@ -143,18 +150,48 @@ def prepare(config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_
     if uses_gain and config.optimizer.name == OWN and (problem := missing_rule(first)):
         raise ValueError(f"task {config.task}: {problem}")
     if config.lr.decay == OWN:
-        scheduler_of(config, task, first, steps)
+        scheduler = scheduler_of(config, task, first, steps)
         scheduler_of(config, task, second, steps)
     if rates_of(first) == rates_of(second):
         raise ValueError(
             f"task {config.task}: scheduler(optimizer, steps) ignores the optimizer's learning rate. Take the peak "
             "from its param_groups, and set it in Recipe.lr."
         )
+    if config.lr.decay == OWN and checks_schedule:
+        check_schedule(config.task, scheduler, steps)
     optimized = parameters_of(first)
     omitted = {name: p for name, p in model.named_parameters() if p.requires_grad and p not in optimized}
     for parameter in omitted.values():
         parameter.requires_grad_(False)
     return list(omitted)
+
+
+def check_schedule(name: str, scheduler: LRScheduler, steps: int) -> None:
+    """Step a new scheduler, and check that its learning rate is not negligible after the first fifth of a run.
+
+    Raises:
+        ValueError: The later rates add up to almost nothing, or stay at a tiny part of the peak.
+    """
+    if isinstance(scheduler, ReduceLROnPlateau):
+        return
+    mark_step_as_called(scheduler.optimizer)
+    rates: list[float] = []
+    for step in range(min(steps, TRIED_STEPS)):
+        if step:
+            with explained(f"the scheduler of task {name} failed after {step} of {steps} steps"):
+                scheduler.step()
+        rates.append(sum(float(group["lr"]) for group in scheduler.optimizer.param_groups))
+    start = math.ceil(len(rates) / 5)
+    early = rates[:start]
+    late = rates[start:]
+    if len(late) < MIN_LATE_STEPS:
+        return
+    is_stuck = min(late) == max(late) <= 1.001 * NEGLIGIBLE * max(early)
+    if is_stuck or sum(late) <= NEGLIGIBLE * sum(early):
+        raise ValueError(
+            f"task {name}: the scheduler makes the learning rate negligible within {start:,} of {steps:,} steps. It "
+            "steps after each step of the optimizer, so give its lengths in steps instead of epochs."
+        )
 
 
 def rates_of(optimizer: Optimizer) -> list[Any]:
@@ -192,7 +229,6 @@ class OwnScheduler:
         self._optimizer = optimizer
         self._task = config.task
         self._steps = steps
-        self._has_warned = False
         self._factor = factor
         self._first_factor = factor(0)
         self._is_limit = config.lr.scaling == "effective"
@@ -238,18 +274,6 @@ class OwnScheduler:
             self._write(min(rate, factor * peak) for rate, peak in zip(self._rates, self._peaks, strict=True))
         else:
             self._write(factor * rate for rate in self._rates)
-
-    def warn_if_stopped(self) -> None:
-        """Warn once if the learning rate has ended at 0 before the run, as that of a scheduler in epochs does."""
-        if self._has_warned or len(self._history) < 3 or any((*self._rates, self._history[-2])):
-            return
-        last = max((step for step, rate in enumerate(self._history) if rate), default=None)
-        if last is not None:
-            self._has_warned = True
-            warn_user(
-                f"The scheduler of task {self._task} has kept the learning rate at 0 since step {last + 1} of "
-                f"{self._steps}. It takes a step after each step of the optimizer, and not after each epoch."
-            )
 
     def score_of(self, record: Mapping[str, Any]) -> float | None:
         """Return the metric in an epoch's record if the scheduler's mode fits it, and otherwise the test loss."""

@@ -183,7 +183,6 @@ class Trainer:
         self._divergence.warn_of_epoch(record)
         if isinstance(scheduler := self.state.lr_scheduler, OwnScheduler):
             scheduler.follow([scheduler.score_of(record)])
-            self.group.warn_on_rank_0(scheduler.warn_if_stopped)
         self._end_epoch(record, begin, evaluation)
 
     def _end_epoch(self, record: dict[str, Any], begin: float, evaluation: float) -> None:

@@ -134,7 +134,9 @@ class Backend(ABC):
             return []
         steps = count_steps(config, self.task, self.replicas)
         uses_gain = bool(self._setup.algorithm.uses_gain) and self.replicas > 1
-        return own_recipe.prepare(config, self.task, self.model, steps, uses_gain)
+        return own_recipe.prepare(
+            config, self.task, self.model, steps, uses_gain, self._setup.conventions.checks_recipes
+        )
 
     def _step_loss(self, loss: Loss, backward: Callable[[Tensor], object] | None = None) -> Loss:
         """Return the function that computes the loss of a step, given that of a batch; see `accumulate`."""

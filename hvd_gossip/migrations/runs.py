@@ -122,6 +122,11 @@ class Conventions(NamedTuple):
         return self.rules >= 2
 
     @property
+    def validates_plateaus(self) -> bool:
+        """Whether `ReduceLROnPlateau` follows only finite scores of validation data."""
+        return self.rules >= 2
+
+    @property
     def checks_recipes(self) -> bool:
         """Whether metrics that depend on the batch, and schedules that end too early, are refused."""
         return self.rules >= 2

@@ -201,7 +201,10 @@ class DivergenceCheck:
     def _warn_of_test_set(self, record: dict[str, Any]) -> None:
         """Warn if an evaluation is not finite, and say whether a sample or the precision is the likely cause."""
         task = self._backend.task
-        is_finite = all(math.isfinite(record.get(name, 0)) for name in (task.metric.name, loss_name(task.metric)))
+        names = (task.metric.name, loss_name(task.metric))
+        if not all(math.isfinite(record.get("validation", {}).get(name, 0)) for name in names):
+            self._warn("validation", "the evaluation on the validation set is not finite, so the scheduler ignores it.")
+        is_finite = all(math.isfinite(record.get(name, 0)) for name in names)
         if is_finite or self._has_searched_test:
             return
         self._has_searched_test = True

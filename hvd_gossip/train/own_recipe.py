@@ -221,16 +221,28 @@ class OwnScheduler:
         optimizer: A new optimizer.
         steps: The length of the run.
         factor: Returns the part of the optimizer's learning rate that the graph and the replicas allow in a step.
+        validates_plateaus: Whether `ReduceLROnPlateau` needs validation data, and finite scores.
+
+    Attributes:
+        follows_scores: Whether the scheduler steps after evaluations.
+        validates: Whether these need the task's validation set besides the set on which the run is scored.
     """
 
     def __init__(
-        self, config: TrainConfig, task: Task, optimizer: Optimizer, steps: int, factor: Callable[[int], float]
+        self,
+        config: TrainConfig,
+        task: Task,
+        optimizer: Optimizer,
+        steps: int,
+        factor: Callable[[int], float],
+        validates_plateaus: bool,
     ) -> None:
         self._optimizer = optimizer
         self._task = config.task
         self._steps = steps
         self._factor = factor
         self._first_factor = factor(0)
+        self._needs_finite_scores = validates_plateaus
         self._is_limit = config.lr.scaling == "effective"
         self._higher_is_better = task.metric.higher_is_better
         self._peaks = [self._first_factor * rate for rate in self._read()]
@@ -243,10 +255,25 @@ class OwnScheduler:
             and not self._higher_is_better
         ):
             raise ValueError(f'task {config.task}: its scheduler has mode="max", but a lower metric is better.')
+        if self.follows_scores and not self._follows_metric and task.test_loss is None:
+            raise ValueError(
+                f"task {config.task}: ReduceLROnPlateau would follow the loss, but the model has none in evaluation. "
+                'Pass mode="max" to follow the metric.'
+            )
+        self.validates = self.follows_scores and config.data.validation is None and validates_plateaus
+        if self.validates and task.validation is None:
+            raise ValueError(
+                f"task {config.task}: ReduceLROnPlateau must not follow the test set. Set Task.validation, or hold out "
+                "training samples with --data.validation 0.1."
+            )
         # PyTorch would warn if a scheduler steps before its optimizer, as it does when it catches up.
         mark_step_as_called(optimizer)
         self._rates = self._read()
         self._history = array("d", self._rates[:1])
+
+    @property
+    def _follows_metric(self) -> bool:
+        return (self._scheduler.mode == "max") == self._higher_is_better
 
     def _read(self) -> list[float]:
         return [group["lr"] for group in self._optimizer.param_groups]
@@ -276,13 +303,15 @@ class OwnScheduler:
             self._write(factor * rate for rate in self._rates)
 
     def score_of(self, record: Mapping[str, Any]) -> float | None:
-        """Return the metric in an epoch's record if the scheduler's mode fits it, and otherwise the test loss."""
+        """Return the metric in an epoch's record if the scheduler's mode fits it, and otherwise the loss."""
         if not self.follows_scores or "metric" not in record:
             return None
-        fits = (self._scheduler.mode == "max") == self._higher_is_better
-        score = record.get(record["metric"] if fits else "loss")
+        scores = record.get("validation", record)
+        score = scores.get(record["metric"] if self._follows_metric else "loss")
         # metrics.jsonl has None for NaN.
-        return math.nan if score is None else score
+        if score is None or not math.isfinite(score):
+            return None if self._needs_finite_scores else math.nan
+        return float(score)
 
     def follow(self, scores: Iterable[float | None]) -> None:
         """Step with each result of `score_of`."""

@@ -209,7 +209,7 @@ def load_task(config: TrainConfig, n: int) -> Task:
     ):
         return characters(folder, verbatim=True)
     task = tasks.load(config.task, folder, **configuration.folder_options(vars(config.data)))
-    if task.validation is not None and config.data.validation is None:
+    if task.validation is not None and config.data.validation is None and task.scheduler is None:
         warnings.warn(f"the validation set of task {task.name!r} is used only with --data.validation", stacklevel=2)
     return task
 

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.membership import link
 from hvd_gossip.metrics.dispersion import MEASURES
+from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train import config as configuration, norms, recipe
 from hvd_gossip.train.backends.base import Backend
@@ -67,7 +68,7 @@ class Trainer:
         averaged = parts.scaling_neighbors(self.steps)
         self._peak_rate = recipe.peak_rate(config, parts.task.recipe, self.steps, averaged)
         factor = recipe.factor(config.lr, config.n, self.steps, steps, count, averaged)
-        scheduler = self.group.run_collectively(lambda: self._build_scheduler(factor))
+        scheduler = self.group.run_collectively(lambda: self._build_scheduler(factor, parts.conventions))
         self.state = TrainState(backend, scheduler, parts.schedule)
         self._divergence = DivergenceCheck(parts, backend, scheduler.rate_of)
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
@@ -78,9 +79,13 @@ class Trainer:
         self._start = RunStart(parts, self.state, self._recorder)
         self._hints = TimeHints(config, backend.loader.workers)
 
-    def _build_scheduler(self, factor: Callable[[int], float]) -> recipe.FactorScheduler | OwnScheduler:
+    def _build_scheduler(
+        self, factor: Callable[[int], float], conventions: Conventions
+    ) -> recipe.FactorScheduler | OwnScheduler:
         if self.config.lr.decay == OWN:
-            return OwnScheduler(self.config, self.task, self.backend.optimizer, self.steps * self.epochs, factor)
+            steps = self.steps * self.epochs
+            optimizer = self.backend.optimizer
+            return OwnScheduler(self.config, self.task, optimizer, steps, factor, conventions.validates_plateaus)
         return recipe.FactorScheduler(self.backend.optimizer, factor)
 
     def run(self) -> Path | None:
@@ -271,7 +276,11 @@ class Trainer:
         backend, current = self.backend, self.state.current
         record: dict[str, Any] = {"epoch": epoch + 1, "step": (epoch + 1) * self.steps, "lr": current.lr}
         is_evaluated = configuration.is_evaluated(epoch + 1, self.config.evaluate_every, self.epochs)
-        record |= backend.results(epoch, is_evaluated, StopCheck(self.group, self._interruptions.wants_to_stop))
+        check = StopCheck(self.group, self._interruptions.wants_to_stop)
+        record |= backend.results(epoch, is_evaluated, check)
+        scheduler = self.state.lr_scheduler
+        if is_evaluated and isinstance(scheduler, OwnScheduler) and scheduler.validates:
+            record["validation"] = backend.validation_results(epoch, check)
         record |= probe_entries(current.probes)
         if backend.stepper.feedback:
             # The metric of a task may have one of these names.

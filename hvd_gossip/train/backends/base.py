@@ -7,7 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Protocol
 
 import torch
@@ -20,6 +20,7 @@ from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.gradients import Loss
 from hvd_gossip.tasks import is_user_task
+from hvd_gossip.tasks.validation import evaluated_on
 from hvd_gossip.train import own_recipe
 from hvd_gossip.train.backends.accumulation import accumulate
 from hvd_gossip.train.backends.computation import Computation, choose_precision, warn_of_float16
@@ -210,7 +211,7 @@ class Backend(ABC):
         """Return the distance of the replicas from their mean."""
 
     @abstractmethod
-    def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
+    def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
 
     @abstractmethod
@@ -330,9 +331,24 @@ class Backend(ABC):
 
     def test_results(self, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
         """Return what the mean of the replicas reaches on the test set, and with `each` what each of them does."""
+        return self._results_of(self._evaluator, epoch, check, each)
+
+    def validation_results(self, epoch: int, check: StopCheck) -> dict[str, Any]:
+        """Return what the mean of the replicas reaches on the task's validation set."""
+        return self._results_of(self._validator, epoch, check, each=False)
+
+    @cached_property
+    def _validator(self) -> Evaluator:
+        assert self.task.validation is not None
+        setup = self._setup._replace(task=evaluated_on(self.task, self.task.validation))
+        reader = BatchReader.of(setup, self.computation.channels_last)
+        loader = Loader(reader, loader_options(0, setup.config.seed, self.group.rank))
+        return Evaluator(setup, loader, self._shards, self.computation, self._device)
+
+    def _results_of(self, evaluator: Evaluator, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
         random_state = torch.get_rng_state()
         try:
-            return self._evaluate(epoch, each, check).record(self.task.metric)
+            return self._evaluate(evaluator, epoch, each, check).record(self.task.metric)
         except StoppedError:
             # A dataset may have drawn random numbers, which the resumed evaluation will draw again.
             torch.set_rng_state(random_state)

@@ -82,7 +82,8 @@ def other_form(model: nn.Module, inputs: Any, targets: Any) -> Convert | None:
 def converted(task: Task, convert: Convert) -> Task:
     """Return a task whose batches pass through a function."""
     train = ConvertedSamples(task.train, convert)
-    return dataclasses.replace(task, train=train, test=ConvertedSamples(task.test, convert))
+    validation = None if task.validation is None else ConvertedSamples(task.validation, convert)
+    return dataclasses.replace(task, train=train, test=ConvertedSamples(task.test, convert), validation=validation)
 
 
 class Pass(NamedTuple):

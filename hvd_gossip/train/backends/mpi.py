@@ -25,6 +25,7 @@ from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.averaging import copy_mean
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.label_weights import zero_gradients
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.optimizer_layout import layout_of
@@ -333,8 +334,8 @@ class MPIBackend(Backend):
     def _consensus_distance(self) -> float:
         return hvd.consensus_distance(self.model)
 
-    def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        return self._evaluator.of_ranks(self.model, self.group, epoch, each, check)
+    def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
+        return evaluator.of_ranks(self.model, self.group, epoch, each, check)
 
     @contextmanager
     def _merged(self, epoch: int, check: StopCheck) -> Iterator[Scores]:

@@ -28,6 +28,7 @@ from hvd_gossip.sim.simulator import build_mixer
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.clocks import attach_clock
+from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.optimizer_layout import layout_of
 from hvd_gossip.train.backends.step_losses import Losses, StepLosses
@@ -216,8 +217,8 @@ class SimulatedBackend(Backend):
     def _consensus_distance(self) -> float:
         return self.sim.stack.consensus_distance()
 
-    def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        return self._evaluator.of_stack(self.sim.stack, epoch, each, check)
+    def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
+        return evaluator.of_stack(self.sim.stack, epoch, each, check)
 
     @contextmanager
     def _merged(self, epoch: int, check: StopCheck) -> Iterator[Scores]:

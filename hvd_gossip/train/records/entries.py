@@ -37,6 +37,7 @@ ENTRIES = frozenset((
     "dispersion_after_averaging", "gini_by_layer", "next_neighbors", "measured", "reason", "failures", "replacements",
     "modelled_seconds", "asynchrony", "diverged", "wall_seconds", "data_seconds", "evaluation_seconds",
     "test_samples", "replica_test_samples", "other_metrics", "inter_node_bytes_per_step", "steps_taken",
+    "validation",
 ))  # fmt: skip
 """Of metrics.jsonl and merged.json, without `loss`, which gives way."""
 MEANS = ("effective_rate", "noise")

@@ -208,7 +208,10 @@ def state_after_3(state: Values) -> Values:
 
 
 def state_after_4(state: Values) -> Values:
-    """Format 4 has a tensor for the loss of each step, which is NaN for a batch without labels."""
+    """Format 4 has a tensor for the loss of each step, which is NaN for a batch without labels.
+
+    It lacks the hyperparameters with which the optimizer was built, so there are none to compare.
+    """
     # The help of the command line imports this module, but must not import torch.
     import torch
 
@@ -224,7 +227,7 @@ def state_after_4(state: Values) -> Values:
         replicas["begun"] = [(1.0, 1.0)] * n
     else:
         replicas["losses"] = stacked(replicas["losses"])
-    return {**state, "replicas": replicas}
+    return {**state, "replicas": replicas, "optimizer_settings": {}}
 
 
 class Migration(NamedTuple):

@@ -7,7 +7,7 @@ from pathlib import Path
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends import initial_model
-from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout, check_same_layout
+from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout, check_same_layout, check_same_settings
 from hvd_gossip.train.extension import loaded_files
 from hvd_gossip.train.optimizers import closest_builtin
 from hvd_gossip.train.process_group import from_first
@@ -159,6 +159,7 @@ class RunStart:
         try:
             self._backend.check_state(saved.state["replicas"])
             check_same_layout(OptimizerLayout(*saved.state["optimizer_layout"]), self._backend.optimizer_layout)
+            check_same_settings(saved.state["optimizer_settings"], self._state.optimizer_settings)
         except ValueError as error:
             raise ValueError(
                 f"{self._folder} was trained with a different model than {self._config.task} builds now: {error}. "

@@ -24,6 +24,7 @@ class TrainState:
         replicas: models, optimizers, algorithm state and random numbers.
         lr_scheduler: sets the learning rate of each step.
         schedule: the graph of each round; one that follows measurements has a state too.
+        optimizer_settings: the hyperparameters with which a task has built its own optimizer.
         epoch: epochs that are done.
         current: of the epoch that is not done yet.
     """
@@ -31,6 +32,7 @@ class TrainState:
     replicas: Backend
     lr_scheduler: recipe.FactorScheduler | OwnScheduler
     schedule: Schedule
+    optimizer_settings: dict[str, Any] = field(default_factory=dict)
     epoch: int = 0
     current: EpochState = field(default_factory=EpochState)
 
@@ -46,6 +48,7 @@ class TrainState:
         return {
             "replicas": self.replicas.state_dict(),
             "optimizer_layout": list(self.replicas.optimizer_layout),
+            "optimizer_settings": self.optimizer_settings,
             "lr_scheduler": self.lr_scheduler.state_dict(),
             "schedule": self.schedule.state_dict() if needs_feedback(self.schedule) else None,
             "current": asdict(self.current),
@@ -59,6 +62,7 @@ class TrainState:
             epoch: the epochs that were done then.
         """
         self.replicas.load_state_dict(state["replicas"])
+        self.optimizer_settings = state["optimizer_settings"]
         self.lr_scheduler.load_state_dict(state["lr_scheduler"])
         if needs_feedback(self.schedule):
             self.schedule.load_state_dict(state["schedule"])

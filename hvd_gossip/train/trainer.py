@@ -17,6 +17,7 @@ from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train import config as configuration, norms, recipe
 from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.train.backends.optimizer_layout import settings_of
 from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
 from hvd_gossip.train.final_model import show_kept_model, write_final_model
@@ -68,16 +69,19 @@ class Trainer:
         averaged = parts.scaling_neighbors(self.steps)
         self._peak_rate = recipe.peak_rate(config, parts.task.recipe, self.steps, averaged)
         factor = recipe.factor(config.lr, config.n, self.steps, steps, count, averaged)
+        settings = settings_of(backend.optimizer) if config.optimizer.name == OWN else {}
         scheduler = self.group.run_collectively(lambda: self._build_scheduler(factor, parts.conventions))
-        self.state = TrainState(backend, scheduler, parts.schedule)
+        self.state = TrainState(backend, scheduler, parts.schedule, settings)
         self._divergence = DivergenceCheck(parts, backend, scheduler.rate_of)
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
         if config.checkpoint_every is None:
             self._seconds_between = 60 * max(CHECKPOINT_MINUTES, config.checkpoint_gap or 0)
-        own = hyperparameters(backend.optimizer) if config.optimizer.name == OWN else {}
-        self._recorder = Recorder(self.group, config, self.steps, self.task, own)
+        self._recorder = Recorder(self.group, config, self.steps, self.task, self._hyperparameters())
         self._start = RunStart(parts, self.state, self._recorder)
         self._hints = TimeHints(config, backend.loader.workers)
+
+    def _hyperparameters(self) -> dict[str, Any]:
+        return hyperparameters(self.backend.optimizer) if self.config.optimizer.name == OWN else {}
 
     def _build_scheduler(
         self, factor: Callable[[int], float], conventions: Conventions
@@ -139,6 +143,9 @@ class Trainer:
         self._start.resume(saved)
         if saved:
             self._divergence.first_loss = saved.state["first_loss"]
+        if not self.state.optimizer_settings:
+            # An edit could not be refused, so the log has to show what the checkpoint has restored.
+            self._recorder.hyperparameters = self._hyperparameters()
 
     def _follow_stored_scores(self) -> None:
         """Give a scheduler that follows evaluations those of the epochs that are done."""

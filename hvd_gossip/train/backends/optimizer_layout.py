@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.utils.model_state import is_users_module
 
-__all__ = ["OptimizerLayout", "check_same_layout", "kind_of", "layout_of"]
+__all__ = ["OptimizerLayout", "check_same_layout", "check_same_settings", "kind_of", "layout_of", "settings_of"]
 
 STATE_OPTIONS = ("amsgrad", "centered", "momentum")
 """With these options, PyTorch's optimizers expect further entries in a state that is not empty."""
+KERNEL_OPTIONS = ("capturable", "foreach", "fused")
+"""A task may choose these by the device, and they change only rounding."""
 
 
 class OptimizerLayout(NamedTuple):
@@ -62,3 +64,30 @@ def check_same_layout(saved: OptimizerLayout, own: OptimizerLayout) -> None:
         raise ValueError(f"its optimizer was {saved.kind[0]}, but is now {own.kind[0]}")
     if saved.groups and saved.groups != own.groups:
         raise ValueError("its optimizer now has other parameter groups, or has them in another order")
+
+
+def settings_of(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the plain hyperparameters of a new optimizer. Schedulers and its own steps may change them later."""
+
+    def is_plain(value: Any) -> bool:
+        if type(value) in (tuple, list):
+            return all(map(is_plain, value))
+        return value is None or type(value) in (bool, int, float, str)
+
+    return {
+        f"{name} of group {index}": value
+        for index, group in enumerate(optimizer.param_groups)
+        for name, value in group.items()
+        if name not in ("params", "param_names", *KERNEL_OPTIONS) and is_plain(value)
+    }
+
+
+def check_same_settings(saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    """Check that no hyperparameter has been edited, since `load_state_dict` would restore the old one.
+
+    Raises:
+        ValueError: One has.
+    """
+    for name, value in own.items():
+        if saved.get(name, value) != value:
+            raise ValueError(f"the {name} of its optimizer was {saved[name]!r}, but is now {value!r}")

@@ -232,7 +232,7 @@ class Recorder:
     ) -> None:
         assert config.run is not None
         self._group, self._config, self._task = group, config, task
-        self._hyperparameters = hyperparameters
+        self.hyperparameters = hyperparameters
         self.folder, self._steps = Path(config.run), steps
         self.log: Log | None = None
         self._lock: IO[str] | None = None
@@ -261,7 +261,7 @@ class Recorder:
     def open(self, done: int, step: int = 0) -> None:
         """Open the records after this many epochs, and steps of the next one."""
         if self._group.rank == 0:
-            self.log = Log(self._config, self._task, self._hyperparameters, self._steps, done, step)
+            self.log = Log(self._config, self._task, self.hyperparameters, self._steps, done, step)
 
     def take_over(self, done: int) -> None:
         """Keep the records from now on, if process 0, which has done so, has died."""

@@ -18,11 +18,14 @@ from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.computation import Computation
 from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.loading import BatchReader, Loader, loader_options
+from hvd_gossip.train.backends.optimizer_layout import kind_of
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.stored_mean import StoredMean, read_mean
 from hvd_gossip.train.backends.task_model import build_model, warn_of_lost_state
 from hvd_gossip.train.interruptions import StopCheck
-from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.optimizers import has_modes
+from hvd_gossip.train.options import OWN, TrainConfig
+from hvd_gossip.train.own_recipe import local_optimizer
 from hvd_gossip.train.process_group import SingleProcess
 from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints
@@ -74,6 +77,11 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
         if is_finished and is_current(run / MERGED, position.epoch):
             print(printable(f"using the model that the run has saved: {error}"))
             return copy_kept_model(run, out)
+        if mean.has_modes:
+            raise ValueError(
+                f"{run} can only be exported with its task, whose optimizer computes the final weights: "
+                f"{str(error).rstrip('.')}.{advice}"
+            ) from error
         warnings.warn(
             "The model is exported without a score, and with averaged instead of recomputed BatchNorm statistics: "
             f"{str(error).rstrip('.')}.{advice}",
@@ -115,6 +123,8 @@ def evaluate(
     parts = parts_for_one_process(config, task)
     model, parts = build_model(parts, device)
     load_whole(model, mean, device)
+    if config.optimizer.name == OWN:
+        take_evaluation_weights(config, parts.task, model, mean)
     replicas = len(mean.augmentation)
     computation = Computation(parts, model, device, "fp32")
     reader = BatchReader.of(parts, computation.channels_last)
@@ -144,6 +154,21 @@ def parts_for_one_process(config: TrainConfig, task: Task) -> Setup:
         parts = setup.build(dataclasses.replace(plain, compile=False), config.n or 1, task)
     check_same_data(Path(config.run or ""), parts.task)
     return parts
+
+
+def take_evaluation_weights(config: TrainConfig, task: Task, model: nn.Module, mean: StoredMean) -> None:
+    """Let a task's optimizer switch the model's weights, if it has modes."""
+    assert config.lr.base
+    optimizer: Any = local_optimizer(config, task, model, config.lr.base)
+    if not has_modes(optimizer):
+        return
+    if mean.optimizer is None:
+        raise ValueError("the state of its optimizer cannot be averaged.")
+    state = initial_model.InitialState(mean.optimizer, kind_of(optimizer), {})
+    initial_model.install_optimizer_state(optimizer, model.named_parameters(), state)
+    for group, saved in zip(optimizer.param_groups, mean.optimizer_groups, strict=True):
+        group.update(saved, params=group["params"])
+    optimizer.eval()
 
 
 def load_whole(model: nn.Module, mean: StoredMean, device: torch.device) -> None:

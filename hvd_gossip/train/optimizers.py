@@ -12,7 +12,7 @@ from torch import Tensor, nn, optim
 from hvd_gossip.train.options import OWN, OptimizerConfig
 from hvd_gossip.utils import spec_string
 
-__all__ = ["check_optimizer", "closest_builtin", "create_optimizer", "mark_hidden_layers"]
+__all__ = ["check_optimizer", "closest_builtin", "create_optimizer", "has_modes", "mark_hidden_layers"]
 
 UNFIT = {"lbfgs": "evaluates the loss several times per step", "sparseadam": "only accepts sparse gradients"}
 IS_HIDDEN = "is_hidden_weight"
@@ -112,6 +112,11 @@ def closest_builtin(optimizer: optim.Optimizer) -> str:
     """Return the name of the built-in optimizer with which replicas send the same, to model the traffic of another."""
     # Like SGD, an optimizer that gossip does not know shares no second moments.
     return next((name for name, kind in kinds().items() if isinstance(optimizer, kind)), "sgd")
+
+
+def has_modes(optimizer: optim.Optimizer) -> bool:
+    """Return whether an optimizer has `train` and `eval`, as schedule-free ones do, which switch the model's weights."""
+    return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 
 def check_optimizer(config: OptimizerConfig) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -20,13 +21,14 @@ from hvd_gossip.sim.template import Template
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
-from hvd_gossip.train.optimizers import create_optimizer
+from hvd_gossip.train.optimizers import create_optimizer, has_modes
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
 from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
 
 __all__ = [
     "OwnScheduler",
     "check_options",
+    "evaluation_weights",
     "hyperparameters",
     "local_optimizer",
     "parameters_of",
@@ -87,7 +89,27 @@ def local_optimizer(config: TrainConfig, task: Task, model: nn.Module, lr: float
         if not set(model.parameters()).issuperset(parameters_of(optimizer)):
             raise SampleError("it must optimize only parameters of the model that it is given.")
     use_plain_numbers(optimizer)
+    if has_modes(optimizer):
+        optimizer.train()  # type: ignore[attr-defined]
     return optimizer
+
+
+@contextmanager
+def evaluation_weights(optimizers: Sequence[Any]) -> Iterator[None]:
+    """Let optimizers that have modes put the weights that they are judged by into their parameters."""
+    parameters = [parameter for optimizer in optimizers for parameter in parameters_of(optimizer)]
+    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    # Switching back rounds, so the training would depend on how often it is evaluated.
+    copies = [parameter.detach().clone() for parameter in trained]
+    for optimizer in optimizers:
+        optimizer.eval()
+    try:
+        yield
+    finally:
+        for optimizer in optimizers:
+            optimizer.train()
+        for parameter, values in zip(trained, copies, strict=True):
+            parameter.detach().copy_(values)
 
 
 def count_hooks(model: nn.Module) -> int:

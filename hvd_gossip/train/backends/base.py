@@ -348,11 +348,19 @@ class Backend(ABC):
     def _results_of(self, evaluator: Evaluator, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
         random_state = torch.get_rng_state()
         try:
-            return self._evaluate(evaluator, epoch, each, check).record(self.task.metric)
+            with self._evaluation_weights():
+                return self._evaluate(evaluator, epoch, each, check).record(self.task.metric)
         except StoppedError:
             # A dataset may have drawn random numbers, which the resumed evaluation will draw again.
             torch.set_rng_state(random_state)
             raise
+
+    def _evaluation_weights(self) -> AbstractContextManager[None]:
+        return own_recipe.evaluation_weights(self._settled_optimizers() if self.optimizer_layout.has_modes else [])
+
+    @abstractmethod
+    def _settled_optimizers(self) -> Sequence[torch.optim.Optimizer]:
+        """Return the optimizers of this process, once no average is under way."""
 
     def details(self) -> dict[str, Any]:
         """Return further entries of a record: which replicas have died or been replaced since the last call."""
@@ -363,7 +371,7 @@ class Backend(ABC):
     def merge(self, epoch: int, check: StopCheck) -> tuple[dict[str, Any], Scores]:
         """Return the `state_dict` of the mean of all replicas on process 0, and its scores; all processes call it."""
         has_attributes = self._has_changed_attributes()
-        with self._merged(epoch, check) as scores:
+        with self._evaluation_weights(), self._merged(epoch, check) as scores:
             if self.group.rank:
                 return {}, scores
             if has_attributes:

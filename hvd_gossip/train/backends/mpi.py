@@ -356,6 +356,10 @@ class MPIBackend(Backend):
         hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})
         yield self._evaluator.of_common_model(self.model, ranks)
 
+    def _settled_optimizers(self) -> list[torch.optim.Optimizer]:
+        self.optimizer.gossip.cancel_pending()
+        return [self.optimizer]
+
     def _has_changed_attributes(self) -> bool:
         return bool(self._attributes())
 

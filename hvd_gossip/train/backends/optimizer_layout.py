@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hvd_gossip.train.optimizers import has_modes
 from hvd_gossip.utils.model_state import is_users_module
 
 __all__ = ["OptimizerLayout", "check_same_layout", "check_same_settings", "kind_of", "layout_of", "settings_of"]
@@ -25,18 +26,20 @@ class OptimizerLayout(NamedTuple):
         kind: the result of `kind_of`.
         groups: the names of the parameters in each group. A simulation has None for frozen ones.
         is_stacked: whether the optimizer serves several replicas, with tensors of shape `[rows, *shape]`.
+        has_modes: whether the stored parameters are only those for training.
     """
 
     kind: list[str]
     groups: list[list[str | None]]
     is_stacked: bool
+    has_modes: bool = False
 
 
 def layout_of(optimizer: Optimizer, named: Iterable[tuple[str, Tensor]], is_stacked: bool = False) -> OptimizerLayout:
     """Return the layout of an optimizer, given its parameters by name."""
     names = {parameter: name for name, parameter in named}
     groups = [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
-    return OptimizerLayout(kind_of(optimizer), groups, is_stacked)
+    return OptimizerLayout(kind_of(optimizer), groups, is_stacked, has_modes(optimizer))
 
 
 def kind_of(optimizer: Optimizer) -> list[str]:

@@ -227,6 +227,10 @@ class SimulatedBackend(Backend):
         with self.sim.stack.use_mean() as model:
             yield self._evaluator.merge(model, epoch, check)
 
+    def _settled_optimizers(self) -> list[torch.optim.Optimizer]:
+        self.sim.optimizers.follow_averages()
+        return self.sim.optimizers.all
+
     def _has_changed_attributes(self) -> bool:
         return any(self.sim.stack.changes)
 

@@ -37,6 +37,8 @@ class StoredMean(NamedTuple):
         augmentation: the state of each replica's generator.
         first_shapes: those in the `state_dict` of the model as it was built, before any buffer has grown.
         optimizer_kind: the result of `kind_of`, if the checkpoint has it.
+        optimizer_groups: the parameter groups of one of the optimizers.
+        has_modes: whether `model` has only the weights for training, from which the optimizer derives others.
     """
 
     model: dict[str, Any]
@@ -45,6 +47,8 @@ class StoredMean(NamedTuple):
     augmentation: list[Tensor]
     first_shapes: Shapes
     optimizer_kind: list[str]
+    optimizer_groups: list[dict[str, Any]]
+    has_modes: bool
 
 
 class Part(NamedTuple):
@@ -121,7 +125,17 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
         attributes.append(part.attributes)
         augmentation += part.augmentation
     optimizer_state = by_parameter(moments) if has_names else None
-    return StoredMean(model.result(), optimizer_state, attributes[0], augmentation, part.first_shapes, layout.kind)
+    groups = list(part.optimizers[0].get("param_groups", ()))
+    return StoredMean(
+        model.result(),
+        optimizer_state,
+        attributes[0],
+        augmentation,
+        part.first_shapes,
+        layout.kind,
+        groups,
+        layout.has_modes,
+    )
 
 
 def by_parameter(moments: Means) -> OptimizerState:

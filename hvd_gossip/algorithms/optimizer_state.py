@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.dtypes import is_inexact
 
-__all__ = ["ReplicaMean", "StateTensors", "is_averaged", "state_tensors"]
+__all__ = ["ReplicaMean", "StateTensors", "has_standard_form", "is_averaged", "state_tensors"]
 
 STEP_COUNTER = "step"
 """An entry that is no state of a value; for a parameter without dimensions it has the parameter's shape."""
@@ -53,6 +53,11 @@ def state_tensors(optimizer: torch.optim.Optimizer, parameters: Sequence[Tensor]
                 buffers.append(value)
                 descriptions.append((index, name, tuple(value.shape), str(value.dtype)))
     return StateTensors(buffers, zlib.crc32(repr(descriptions).encode()))
+
+
+def has_standard_form(state_dict: Mapping[str, Any]) -> bool:
+    """Return whether a state dict has PyTorch's entries. An optimizer that combines others may have its own."""
+    return "state" in state_dict and "param_groups" in state_dict
 
 
 def is_elementwise(name: str, value: Tensor, shape: torch.Size) -> bool:

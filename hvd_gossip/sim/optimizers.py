@@ -20,7 +20,7 @@ from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.learning_rates import rates_by_parameter
-from hvd_gossip.algorithms.optimizer_state import StateTensors, is_elementwise, state_tensors
+from hvd_gossip.algorithms.optimizer_state import StateTensors, has_standard_form, is_elementwise, state_tensors
 from hvd_gossip.migrations.states import regroup_optimizer, unstack_optimizers
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
@@ -257,7 +257,7 @@ class LocalOptimizers:
 
     def load_state_dict(self, saved: list[dict[str, Any]]) -> None:
         """Continue where `state_dict` was taken."""
-        saved = [regroup_optimizer(state, self._numbers()) for state in saved]
+        saved = [regroup_optimizer(state, self._numbers()) if has_standard_form(state) else state for state in saved]
         if type(self.lead) in ELEMENTWISE and not self.stacked:
             dimensions = [p.dim() for group in self.lead.param_groups for p in group["params"]]
             saved = unstack_optimizers(saved, self.stack.n, dimensions)
@@ -328,6 +328,8 @@ def unfuse(optimizer: optim.Optimizer) -> None:
 
 def renumbered(state: dict[str, Any], numbers: list[list[int]]) -> dict[str, Any]:
     """Return an optimizer's state with other numbers for its parameters, and without the state of frozen ones."""
+    if not has_standard_form(state):
+        return state
     groups = list(zip(state["param_groups"], numbers, strict=True))
     pairs = (pair for group, own in groups for pair in zip(group["params"], own, strict=True))
     new = dict(pairs)

@@ -65,8 +65,10 @@ def attach_state(state_dict: dict[str, Any]) -> None:
 def detach_state(state_dict: Mapping[str, Any]) -> dict[str, Any]:
     """Return a state dict as the optimizer returned it, before `get_state_dict` dropped the entry "hvd_gossip"."""
     restored = dict(state_dict)
-    restored["param_groups"] = [dict(group) for group in state_dict["param_groups"]]
-    for group in restored["param_groups"]:
+    # An optimizer that combines others may have a format of its own.
+    if "param_groups" in state_dict:
+        restored["param_groups"] = [dict(group) for group in state_dict["param_groups"]]
+    for group in restored.get("param_groups", ()):
         for name, value in group.items():
             if isinstance(value, OptionWithState):
                 group[name] = float(value)

@@ -46,9 +46,14 @@ def common_keys(world: World, keys: list[Any]) -> list[Any]:
 def inner_optimizers(optimizer: Optimizer) -> Iterator[tuple[str, Optimizer]]:
     """Yield an optimizer and those that it wraps, by name. One that has only this rank's share is left out."""
     yield "", optimizer
+    inner = {}
     for name, value in vars(optimizer).items():
-        if isinstance(value, Optimizer) and len(parameters_of(value)) == len(parameters_of(optimizer)):
-            yield name, value
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+        inner |= {f"{name}.{index}": item for index, item in enumerate(items) if isinstance(item, Optimizer)}
+    # Several optimizers may divide the parameters among them, as Muon and AdamW do.
+    covered = {id(parameter) for part in inner.values() for parameter in parameters_of(part)}
+    if len(covered) >= len(parameters_of(optimizer)):
+        yield from inner.items()
 
 
 def copy_state(world: World, optimizer: Optimizer, root: int) -> None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
+from hvd_gossip.algorithms.optimizer_state import ReplicaMean, has_standard_form, is_averaged
 from hvd_gossip.migrations.states import unnamed_parameters
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
@@ -119,8 +119,8 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
         for replica in part.models:
             for name, value in replica.items():
                 model.add(name, value, isinstance(value, Tensor) and is_inexact(value))
-        has_names &= part.parameters is not None
-        for optimizer in part.optimizers if part.parameters else ():
+        has_names &= part.parameters is not None and all(map(has_standard_form, part.optimizers))
+        for optimizer in part.optimizers if has_names else ():
             add_optimizer(moments, optimizer, part.parameters or {}, part.is_stacked)
         attributes.append(part.attributes)
         augmentation += part.augmentation

@@ -127,6 +127,11 @@ class Conventions(NamedTuple):
         return self.rules >= 2
 
     @property
+    def widens_only_if_needed(self) -> bool:
+        """Whether frozen 16-bit weights are tried with the run's autocast before they are converted to float32."""
+        return self.rules >= 2
+
+    @property
     def checks_recipes(self) -> bool:
         """Whether metrics that depend on the batch, and schedules that end too early, are refused."""
         return self.rules >= 2

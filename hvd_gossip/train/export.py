@@ -121,12 +121,12 @@ def evaluate(
     """Recompute BatchNorm's statistics as the end of a run does. Return the state, its record and its score."""
     device = devices.choose("auto", 0, 1)
     parts = parts_for_one_process(config, task)
-    model, parts = build_model(parts, device)
+    model, parts = build_model(parts, device, devices.capability(device))
     load_whole(model, mean, device)
     if config.optimizer.name == OWN:
         take_evaluation_weights(config, parts.task, model, mean)
     replicas = len(mean.augmentation)
-    computation = Computation(parts, model, device, "fp32")
+    computation = Computation(parts, model, device, parts.config.precision or "fp32")
     reader = BatchReader.of(parts, computation.channels_last)
     loader = Loader(reader, loader_options(0, config.seed, 0))
     shards = Shards(parts, loader, device, replicas, range(replicas))
@@ -145,7 +145,7 @@ def evaluate(
 def parts_for_one_process(config: TrainConfig, task: Task) -> Setup:
     """Return the data of a run. Its graph is not needed, and may have come from a file or an extension that is gone."""
     kind = "adpsgd" if config.algorithm.partition(":")[0] in ("adpsgd", "a2cid2") else "dpsgd"
-    kept = ("task", "model", "seed", "epochs", "n", "run", "channels_last", *configuration.RECIPE_RULES)
+    kept = ("task", "model", "seed", "epochs", "n", "run", "channels_last", "precision", *configuration.RECIPE_RULES)
     data = dataclasses.replace(config.data, sharding="static")
     plain = TrainConfig(algorithm=kind, graph="ring", data=data, **{name: getattr(config, name) for name in kept})
     with warnings.catch_warnings():

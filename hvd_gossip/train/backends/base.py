@@ -23,7 +23,7 @@ from hvd_gossip.tasks import is_user_task
 from hvd_gossip.tasks.validation import evaluated_on
 from hvd_gossip.train import own_recipe
 from hvd_gossip.train.backends.accumulation import accumulate
-from hvd_gossip.train.backends.computation import Computation, choose_precision, warn_of_float16
+from hvd_gossip.train.backends.computation import Computation, warn_of_float16
 from hvd_gossip.train.backends.device import capability
 from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.label_weights import LabelWeights
@@ -108,15 +108,16 @@ class Backend(ABC):
     ) -> None:
         self.group, self._device, self._rows = group, device, rows
         check_ranks(group, setup.task, setup.config.task)
-        built = group.run_collectively(lambda: group.warn_on_rank_0(lambda: build_model(setup, device)))
+        oldest = min(group.allgather(capability(device)))
+        build = partial(build_model, setup, device, oldest, self.is_simulated)
+        built = group.run_collectively(lambda: group.warn_on_rank_0(build))
         self.model: nn.Module = built[0]
         self._setup: Setup = built[1]
         self.task = self._setup.task
         self.epoch_samples = setup.epoch_samples or len(self.task.train)
         self._accumulates = (setup.config.data.accumulation or 1) > 1
         self.omitted: list[str] = group.run_collectively(self._try_own_recipe)
-        oldest = min(group.allgather(capability(device)))
-        self.computation: Computation = group.run_collectively(lambda: self._build_computation(oldest))
+        self.computation: Computation = group.run_collectively(self._build_computation)
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
         self._shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
         self._evaluator = Evaluator(self._setup, self.loader, self._shards, self.computation, device)
@@ -143,8 +144,8 @@ class Backend(ABC):
         """Return the function that computes the loss of a step, given that of a batch; see `accumulate`."""
         return partial(accumulate, loss, backward) if self._accumulates else loss
 
-    def _build_computation(self, capability: int) -> Computation:
-        precision = choose_precision(self._setup.config.precision or "fp32", capability, self.model, self.is_simulated)
+    def _build_computation(self) -> Computation:
+        precision = self._setup.config.precision or "fp32"
         self.group.warn_on_rank_0(lambda: warn_of_float16(precision, self.model, self._device))
         return Computation(self._setup, self.model, self._device, precision)
 

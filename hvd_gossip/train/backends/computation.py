@@ -71,9 +71,9 @@ def warn_of_float16(precision: str, model: nn.Module, device: torch.device) -> N
         )
 
 
-def autocast(device: torch.device, precision: str) -> contextlib.AbstractContextManager[Any]:
+def autocast(device: torch.device, precision: str | None) -> contextlib.AbstractContextManager[Any]:
     """Return the context of a forward pass."""
-    dtype = AUTOCAST_DTYPES.get(precision)
+    dtype = AUTOCAST_DTYPES.get(precision or "fp32")
     return torch.autocast(device.type, dtype) if dtype else contextlib.nullcontext()
 
 
@@ -143,6 +143,8 @@ class Computation:
             store_channels_last(model)
         if self.channels_last or precision in AUTOCAST_DTYPES:
             self._try_model()
+        if config.probe_every and precision in AUTOCAST_DTYPES:
+            self._try_probe()
         if config.compile:
             with refused("torch.compile fails on this machine", "--compile false"):
                 torch.compile(lambda x: x + 1)(torch.zeros(2, device=device))
@@ -163,6 +165,12 @@ class Computation:
             with refused(f"The model fails with {self} on {self._device.type}", remedy):
                 self.loss(self._model, inputs, targets).backward()
         self._model.zero_grad()
+
+    def _try_probe(self) -> None:
+        with kept_random_state(self._device), preserved(self._model, with_structure=True):
+            batch = on_device(self._task.test.__getitems__([0] * max(2, self._task.min_batch_size)), self._device)
+            with refused("Probes compute without autocast, which this model needs", "--probe_every 0"):
+                self.plain_loss(self._model, *batch)
 
     def loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
         """Return the loss of a training batch. `call` is the model, or calls it with the tensors of a replica."""

@@ -35,7 +35,7 @@ from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, on_dev
 from hvd_gossip.utils.model_state import preserved
 from hvd_gossip.utils.seeding import Purpose, Seeds
 
-__all__ = ["Evaluator", "count_replica_samples", "evaluate", "is_close", "read_batch", "test_batches"]
+__all__ = ["Evaluator", "count_replica_samples", "evaluate", "is_close", "read_batch", "test_batches", "widened"]
 
 BATCH_SIZE = 128
 CHUNK_SAMPLES = 1024
@@ -64,10 +64,12 @@ def count_replica_samples(config: TrainConfig, task: Task) -> int:
     return min(count, max(BATCH_SIZE, count // config.n)) if config.evaluate == "sample" else count
 
 
-def evaluate(model: nn.Module, task: Task, device: torch.device, size: int = 1, rank: int = 0) -> Totals:
+def evaluate(
+    model: nn.Module, task: Task, device: torch.device, size: int = 1, rank: int = 0, precision: str = "fp32"
+) -> Totals:
     """Evaluate a model on the test set, or on a process's part of it, without a loader."""
     parts = test_batches(task, size, rank)
-    return model_totals(model, task, (read_batch(task, indices, device) for indices in parts))
+    return model_totals(model, task, (read_batch(task, indices, device) for indices in parts), precision)
 
 
 def read_batch(task: Task, indices: list[int], device: torch.device) -> LoadedBatch:
@@ -129,6 +131,7 @@ class Evaluator:
         self._shards = shards
         self._precision = computation.precision
         self._is_plain = computation.is_plain
+        self._device = device
         self._uploads = accelerator.Uploads(device)
         self._sample = np.arange(count_replica_samples(setup.config, task))
         if len(self._sample) < len(task.test):
@@ -196,9 +199,9 @@ class Evaluator:
         )
 
     def seeded(self, inputs: Iterable[Any], rank: int, epoch: int) -> Iterator[Any]:
-        """Yield a replica's inputs for BatchNorm, each with its own random numbers until the next one is taken."""
+        """Yield a replica's inputs for BatchNorm, with their random numbers and autocast until the next is taken."""
         for step, batch in enumerate(inputs):
-            with self._seeds.use(Purpose.CALIBRATION, rank, epoch, step):
+            with self._seeds.use(Purpose.CALIBRATION, rank, epoch, step), autocast(self._device, self._precision):
                 yield batch
 
     def merge(self, model: nn.Module, epoch: int, check: StopCheck) -> Scores:

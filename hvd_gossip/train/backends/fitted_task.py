@@ -20,7 +20,8 @@ from hvd_gossip.tasks.labels import BatchWeight, integer_labels, labels_of
 from hvd_gossip.tasks.losses import Loss, classifier_loss, explained_loss, has_classes, is_classifier, own_loss
 from hvd_gossip.tasks.metrics import LOSS, MetricSet, parts_of
 from hvd_gossip.tasks.user_module import explained
-from hvd_gossip.train.backends.evaluation import evaluate
+from hvd_gossip.train.backends.computation import AUTOCAST_DTYPES, autocast
+from hvd_gossip.train.backends.evaluation import evaluate, widened
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.metric_check import check_per_sample
 from hvd_gossip.train.backends.totals import Totals
@@ -42,12 +43,17 @@ def title_of(config: TrainConfig) -> str:
 
 def training_title(config: TrainConfig) -> str:
     """Return how the message about a failed trial in training mode begins."""
-    return f"task {config.task} fails on the first training samples"
+    return f"task {config.task} fails on the first training samples{describe_precision(config)}"
 
 
 def evaluation_title(config: TrainConfig) -> str:
     """Return how the message about a failed trial in evaluation mode begins."""
-    return f"{title_of(config)}: the model, loss or metric fails on the first test samples"
+    return f"{title_of(config)}: the model, loss or metric fails on the first test samples{describe_precision(config)}"
+
+
+def describe_precision(config: TrainConfig) -> str:
+    """Return the words for a precision that not every operator supports."""
+    return f" with --precision {config.precision}" if config.precision in AUTOCAST_DTYPES else ""
 
 
 def describe_call(inputs: Any) -> str:
@@ -114,20 +120,21 @@ def fit_task(model: nn.Module, setup: Setup, device: torch.device) -> tuple[Task
         ValueError: model, samples, loss and metric do not fit each other.
     """
     config = setup.config
+    precision = config.precision or "fp32"
     task, training, test = choose_form(model, setup, device)
-    with explained(evaluation_title(config) + describe_call(test.inputs)), trial(model, device):
+    with explained(evaluation_title(config) + describe_call(test.inputs)), trial(model, device, "fp32"):
         if task.metric is ACCURACY and setup.conventions.fits_metric:
             task = dataclasses.replace(task, metric=default_metric(task, test))
         if task.batch_weight.class_weights is None and task.batch_weight == BatchWeight():
             task = dataclasses.replace(task, batch_weight=fit_weight(task, training, test))
-        scores = try_metrics(model, task, test, device)
+        scores = try_metrics(model, task, test, device, precision)
     if isinstance(task.metric, MetricSet) and scores.metrics:
         # Only now are the keys of a dict from `compute` known.
         task = dataclasses.replace(task, metric=dataclasses.replace(task.metric, name=next(iter(scores.metrics))))
     check_metric(config.task, task.metric, list(scores.metrics)[1:])
     if setup.conventions.checks_recipes:
-        with explained(title_of(config)), trial(model, device):
-            check_per_sample(model, task, device)
+        with explained(title_of(config)), trial(model, device, precision):
+            check_per_sample(model, task, device, precision)
     model.train()
     warn_of_unused_entries(model, training, test, title_of(config))
     return task, training.samples
@@ -164,8 +171,9 @@ def fit_losses(model: nn.Module, config: TrainConfig, device: torch.device, task
             raise
         task, training = fit_training(model, config, device, task, config.data.batch_size or 1)
     inputs, targets, indices = first_test_batch(task, device)
-    with explained(evaluation_title(config)), trial(model, device):
+    with explained(evaluation_title(config)), trial(model, device, config.precision):
         test = run(model.eval(), (inputs, targets), len(indices))
+        test = test._replace(outputs=widened(test.outputs, config.precision or "fp32"))
         if task.test_loss == "same":
             loss = default_test_loss(training, test) if is_default else own_test_loss(task.loss, training, test)
             task = dataclasses.replace(task, test_loss=loss)
@@ -180,7 +188,7 @@ def fit_training(
     """Return the task with its training loss, and a pass over this many samples."""
     with explained(training_title(config)):
         batch = training_batch(task, size, device)
-    with explained(training_title(config) + describe_call(batch[0])), trial(model, device):
+    with explained(training_title(config) + describe_call(batch[0])), trial(model, device, config.precision):
         training = run(model.train(), batch, size)
         if task.loss is F.cross_entropy:
             task = dataclasses.replace(task, loss=partial(explained_loss, config.task, default_loss(training)))
@@ -282,18 +290,19 @@ def default_metric(task: Task, test: Pass) -> Metric:
     return LOSS
 
 
-def try_metrics(model: nn.Module, task: Task, test: Pass, device: torch.device) -> Scores:
+def try_metrics(model: nn.Module, task: Task, test: Pass, device: torch.device, precision: str) -> Scores:
     """Return the scores of the first test batch, or of the whole test set if a metric needs more samples."""
     found = Totals(task, device)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         with test.observer.watching():
-            found.update_sums(test.outputs, test.targets, test.samples)
+            with autocast(device, precision):
+                found.update_sums(test.outputs, test.targets, test.samples)
             found.update_objects(test.outputs, test.targets)
         try:
             scores = found.compute()
         except SampleError:
-            scores = evaluate(model, task, device).compute()
+            scores = evaluate(model, task, device, precision=precision).compute()
     if not isinstance(scores.score, float):
         raise SampleError(
             f"the run is judged by the metric {next(iter(scores.metrics), task.metric.name)!r}, which must be a single "

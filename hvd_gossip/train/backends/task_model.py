@@ -20,7 +20,7 @@ from hvd_gossip.tasks import Task, is_user_task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.torch.sync_batch_norm import local_statistics
-from hvd_gossip.train.backends.computation import batch_loss
+from hvd_gossip.train.backends.computation import autocast, batch_loss, choose_precision
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.evaluation import is_close
 from hvd_gossip.train.backends.fitted_task import (
@@ -47,14 +47,21 @@ TRIAL_SAMPLES = 3
 NARROW = (torch.float16, torch.bfloat16)
 
 
-def build_model(setup: Setup, device: torch.device) -> tuple[nn.Module, Setup]:
-    """Build the model from the seed of the run, and return it with a task whose defaults are fitted to it.
+def build_model(
+    setup: Setup, device: torch.device, capability: int = 0, is_simulated: bool = False
+) -> tuple[nn.Module, Setup]:
+    """Build the model from the seed of the run, and return it with the precision and the task fitted to it.
+
+    See `choose_precision` for the last two arguments.
 
     Raises:
         ValueError: model, samples, loss and metric of a task file do not fit each other.
     """
-    config = setup.config
-    model, task = model_of(config, setup.task, device, setup.conventions)
+    model = new_model(setup.config, setup.task, seeds_python=setup.conventions.seeds_user_code)
+    precision = choose_precision(setup.config.precision or "fp32", capability, model, is_simulated)
+    config = dataclasses.replace(setup.config, precision=precision)
+    setup = setup._replace(config=config)
+    task = complete_model(model, config, setup.task, device, setup.conventions)
     tables = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
     if config.optimizer.clip_norm and any(table.sparse for table in tables):
         raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
@@ -86,10 +93,20 @@ def new_model(config: TrainConfig, task: Task, seeds_python: bool) -> nn.Module:
 
 
 def model_of(config: TrainConfig, task: Task, device: torch.device, conventions: Conventions) -> tuple[nn.Module, Task]:
-    """Return a model with all its parameters, of which none is trained in 16 bits, and the task with batches for it."""
+    """Return a new model that is complete, and the task with batches for it."""
     model = new_model(config, task, seeds_python=conventions.seeds_user_code)
+    return model, complete_model(model, config, task, device, conventions)
+
+
+def complete_model(
+    model: nn.Module, config: TrainConfig, task: Task, device: torch.device, conventions: Conventions
+) -> Task:
+    """Give a model all its parameters, of which none is trained in 16 bits. Return the task with batches for it."""
     if not is_user_task(config.task):
-        return model.to(device), task
+        model.to(device)
+        return task
+    if not conventions.widens_only_if_needed:
+        config = dataclasses.replace(config, precision="fp32")
     is_widened = conventions.trains_in_float32 and widen_trained(model)
     try:
         task = first_pass(model.to(device), task, device, config)
@@ -100,7 +117,7 @@ def model_of(config: TrainConfig, task: Task, device: torch.device, conventions:
         widen((*model.parameters(), *model.buffers()))
         task = first_pass(model, converted(task, in_float32), device, config)
     initialize_lazy_modules(model, task, device, config)
-    return model, task
+    return task
 
 
 def widen_trained(model: nn.Module) -> bool:
@@ -139,7 +156,8 @@ def first_pass(model: nn.Module, task: Task, device: torch.device, config: Train
     parameters = list(model.parameters())
     is_lazy = any(map(nn.parameter.is_lazy, (*parameters, *model.buffers())))
     try:
-        with kept_random_state(device), explained(evaluation_title(config) + describe_call(inputs)):
+        title = evaluation_title(config) + describe_call(inputs)
+        with kept_random_state(device), explained(title), autocast(device, config.precision):
             call_model(model, model, inputs)
     except SampleError:
         if not is_lazy:
@@ -159,7 +177,12 @@ def first_pass(model: nn.Module, task: Task, device: torch.device, config: Train
 def initialize_lazy_modules(model: nn.Module, task: Task, device: torch.device, config: TrainConfig) -> None:
     """Give parameters to the lazy modules that run only in training."""
     if any(map(nn.parameter.is_lazy, model.parameters())):
-        with kept_random_state(device), local_statistics(), explained(training_title(config)):
+        with (
+            kept_random_state(device),
+            local_statistics(),
+            explained(training_title(config)),
+            autocast(device, config.precision),
+        ):
             call_model(model, model, training_batch(task, TRIAL_SAMPLES, device)[0])
 
 
@@ -175,7 +198,12 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
         values[norm] = min(outputs[:, 0].numel(), values.get(norm, outputs.numel()))
 
     try:
-        with explained(""), trial(model, device), contextlib.ExitStack() as hooks, warnings.catch_warnings():
+        with (
+            explained(""),
+            trial(model, device, setup.config.precision),
+            contextlib.ExitStack() as hooks,
+            warnings.catch_warnings(),
+        ):
             warnings.simplefilter("ignore")
             for norm in norms:
                 hooks.enter_context(norm.register_forward_hook(count))
@@ -196,7 +224,12 @@ def check_all_trained(model: nn.Module, task: Task, config: TrainConfig, device:
     leaves = []
     for _ in range(2):
         inputs, targets = copy_batch(map_tensors(lambda x: x.detach() if isinstance(x, Tensor) else x, batch))
-        with explained(training_title(config)), trial(model, device), observer.watching(), warnings.catch_warnings():
+        with (
+            explained(training_title(config)),
+            trial(model, device, config.precision),
+            observer.watching(),
+            warnings.catch_warnings(),
+        ):
             warnings.simplefilter("ignore")
             leaves.append(leaves_of(batch_loss(task, model, model, inputs, targets)) - own)
     # A model may take gradients with respect to tensors that it creates in each pass, or to fixed points.
@@ -256,9 +289,9 @@ def check_simulated_model(model: nn.Module, setup: Setup, device: torch.device) 
         batch = training_batch(setup.task, max(setup.task.min_batch_size, config.data.batch_size or 1), device)
         results = []
         for _ in range(2):
-            with trial(model, device):
+            with trial(model, device, config.precision):
                 results.append(loss(model, *copy_batch(batch)).detach())
-        with trial(model, device):
+        with trial(model, device, config.precision):
             pair = Gradients(Stack(model, 2), loss, None, "ranks", 0)
             pair.compute([batch] * 2)
     # A GPU may sum in another order each time.
@@ -285,7 +318,7 @@ def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> 
     else:
         outputs = []
         for each in (model, new):
-            with trial(each, device):
+            with trial(each, device, setup.config.precision):
                 outputs.append(tensors_of(call_model(each.eval(), each, copy_batch(inputs))))
         if len(outputs[0]) == len(outputs[1]) and all(map(is_close, *(map(as_values, each) for each in outputs))):
             return

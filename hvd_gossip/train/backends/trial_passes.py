@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.datasets import augmented
 from hvd_gossip.torch.sync_batch_norm import local_statistics
+from hvd_gossip.train.backends.computation import autocast
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.evaluation import read_batch, test_batches
 from hvd_gossip.train.backends.loading import Batch
@@ -42,9 +43,15 @@ def training_batch(task: Task, size: int, device: torch.device) -> Batch:
 
 
 @contextlib.contextmanager
-def trial(model: nn.Module, device: torch.device) -> Iterator[None]:
+def trial(model: nn.Module, device: torch.device, precision: str | None) -> Iterator[None]:
     """Run a model inside with fixed random numbers, without leaving a trace and without waiting for other ranks."""
-    with kept_random_state(device), seeded(0, device=device), local_statistics(), preserved(model, with_structure=True):
+    with (
+        kept_random_state(device),
+        seeded(0, device=device),
+        local_statistics(),
+        preserved(model, with_structure=True),
+        autocast(device, precision),
+    ):
         yield
 
 

@@ -60,7 +60,10 @@ def count_fitting_replicas(model: nn.Module, setup: Setup, device: torch.device)
             saved[tensor.data_ptr()] = tensor.nbytes
         return tensor.detach()
 
-    with trial(model, device), torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
+    with (
+        trial(model, device, setup.config.precision),
+        torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor),
+    ):
         batch_loss(task, model, model, *batch)
     room = ACTIVATION_SHARE * torch.cuda.get_device_properties(device).total_memory
     return max(1, int(room / max(1, sum(saved.values()))))

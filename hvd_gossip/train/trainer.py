@@ -163,6 +163,8 @@ class Trainer:
         except StoppedError:
             self._stop(self.epochs)
         self._divergence.warn_of_average(record, "merged")
+        if self._recorder.log:
+            self._recorder.log.merged(record)
 
     def _describe_saved(self) -> str:
         """Return what a run that is interrupted now has on the disk."""
@@ -172,6 +174,7 @@ class Trainer:
         return f"{folder}: interrupted. The last checkpoint is from {saved[-1][0].describe(self.epochs)}."
 
     def _saved_state(self) -> dict[str, Any]:
+        self._recorder.flush()
         return {**self.state.state_dict(), "first_loss": self._divergence.first_loss}
 
     def _run_epoch(self, epoch: int) -> None:

@@ -6,6 +6,7 @@ import json
 import math
 import sys
 import time
+import warnings
 from collections.abc import Callable, Mapping
 from itertools import count
 from pathlib import Path
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from hvd_gossip.migrations.runs import current_record
 from hvd_gossip.tasks import Metric, Task
+from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
@@ -102,10 +104,18 @@ class Log:
         steps: length of an epoch.
         done: epochs already trained; records of later ones, left by an interruption, are dropped.
         step: steps already taken of the next epoch.
+        is_start: whether the job has not trained yet, so that an error of the callback costs nothing.
     """
 
     def __init__(
-        self, config: TrainConfig, task: Task, hyperparameters: dict[str, Any], steps: int, done: int, step: int
+        self,
+        config: TrainConfig,
+        task: Task,
+        hyperparameters: dict[str, Any],
+        steps: int,
+        done: int,
+        step: int,
+        is_start: bool = True,
     ) -> None:
         assert config.run is not None and config.epochs is not None
         folder = Path(config.run)
@@ -126,8 +136,13 @@ class Log:
         values = configuration.flat(configuration.nested(config))
         if hyperparameters:
             values = {name: value for name, value in values.items() if name not in BUILTIN_OPTIONS} | hyperparameters
-        self._callback = task.log or (lambda record: None)
-        with explained(f"task {config.task}: log(record) failed"):
+        self._tracker = task.log or (lambda record: None)
+        self._tracker_title = f"task {config.task}: log(record) failed"
+        self._has_tracker_failed = False
+        if is_start:
+            with explained(self._tracker_title):
+                self._tracker({"config": values})
+        else:
             self._callback({"config": values})
         self.metric = task.metric
         self.events = Events(folder, done, done * steps + step, values, task.metric)
@@ -141,6 +156,16 @@ class Log:
         self.bar = Progress(*columns, console=console, disable=kind != "bar", transient=True)
         self.task = self.bar.add_task("", total=steps)
         self.bar.start()
+
+    def _callback(self, record: dict[str, Any]) -> None:
+        """Pass a record to the task's function. A tracker that is down must not end the run."""
+        try:
+            with explained(self._tracker_title):
+                self._tracker(record)
+        except SampleError as error:
+            if not self._has_tracker_failed:
+                warnings.warn(f"{error}. Training continues, and the run folder has all records.", stacklevel=1)
+            self._has_tracker_failed = True
 
     def begin(self, epoch: int, step: int, position: int) -> None:
         """Start an epoch, counted from 1, after `step` steps of it and `position` steps of the run."""
@@ -166,10 +191,19 @@ class Log:
         self.write(record)
         self.step_log.flush()
         self.events.epoch(record)
-        self._callback({name: value for name, value in record.items() if isinstance(value, int | float)})
+        self._callback(numbers_of(record) | numbers_of(record.get("validation", {}), "validation/"))
         if self.lines:
             text = line(record, self.epochs, self.metric) + self._time_left(record["epoch"])
             self.bar.console.print(printable(text), markup=False, highlight=False, soft_wrap=True)
+
+    def merged(self, record: dict[str, Any]) -> None:
+        """Pass the scores of the merged model to the task's function."""
+        self._callback({"step": self.epochs * self.steps} | numbers_of(record, "merged/"))
+
+    def flush(self) -> None:
+        """Write the records of all steps so far. A run that resumes from here does not repeat them."""
+        self.step_log.flush()
+        self.events.flush()
 
     def _time_left(self, epoch: int) -> str:
         """Return how long the epochs to come take, if they take as long as those of this process so far."""
@@ -180,6 +214,11 @@ class Log:
         """Remove the bar, and write the last events."""
         self.bar.stop()
         self.events.flush()
+
+
+def numbers_of(record: Mapping[str, Any], prefix: str = "") -> dict[str, float]:
+    """Return the entries of a record that are single numbers."""
+    return {prefix + name: value for name, value in record.items() if isinstance(value, int | float)}
 
 
 def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
@@ -258,10 +297,10 @@ class Recorder:
         """Let this process hold the run folder until the end of the `with` block."""
         self._lock = run_folder.claim(self.folder, configuration.nested(self._config))
 
-    def open(self, done: int, step: int = 0) -> None:
+    def open(self, done: int, step: int = 0, is_start: bool = True) -> None:
         """Open the records after this many epochs, and steps of the next one."""
         if self._group.rank == 0:
-            self.log = Log(self._config, self._task, self.hyperparameters, self._steps, done, step)
+            self.log = Log(self._config, self._task, self.hyperparameters, self._steps, done, step, is_start)
 
     def take_over(self, done: int) -> None:
         """Keep the records from now on, if process 0, which has done so, has died."""
@@ -274,7 +313,7 @@ class Recorder:
         if len(records := read(path := self.folder / "metrics.jsonl")) == done - 1:
             write_records(path, [*records, finite(self._last_record)])
         self._lock = run_folder.lock(self.folder, is_own=True)
-        self.open(done)
+        self.open(done, is_start=False)
 
     def epoch(self, record: dict[str, Any]) -> None:
         """Keep the record of an epoch."""
@@ -282,9 +321,13 @@ class Recorder:
         if self.log:
             self.log.epoch(record)
 
-    def close(self) -> None:
-        """Close the records."""
+    def flush(self) -> None:
+        """Write the records of all steps so far, before a checkpoint counts them as logged."""
         if self.log:
-            self.log.step_log.flush()
+            self.log.flush()
+
+    def close(self) -> None:
+        """Write the last records of the training, and remove the progress bar."""
+        if self.log:
+            self.log.flush()
             self.log.close()
-            self.log = None

@@ -236,14 +236,15 @@ def status(text: str) -> Iterator[Callable[[str], None]]:
     Without a terminal, each step is a line on standard error.
     """
     from rich.console import Console
-    from rich.text import Text
+
+    from hvd_gossip.utils.tables import as_text
 
     sys.stdout.flush()
     if not is_terminal():
         yield lambda step: print(step, file=sys.stderr, flush=True)
         return
-    with Console().status(text) as spinner:
-        yield lambda step: spinner.update(Text(step))
+    with Console().status(as_text(text)) as spinner:
+        yield lambda step: spinner.update(as_text(step))
 
 
 def bench(arguments: Any) -> None:

@@ -30,6 +30,7 @@ from hvd_gossip.train.records.step_log import StepLog
 from hvd_gossip.train.records.tensorboard import Events
 from hvd_gossip.train.records.wall_time import describe_time
 from hvd_gossip.utils.files import append, write
+from hvd_gossip.utils.tables import as_text
 from hvd_gossip.utils.terminal import duration, is_terminal, printable, shell_path
 from hvd_gossip.utils.text_files import read_lines
 
@@ -194,7 +195,7 @@ class Log:
         self._callback(numbers_of(record) | numbers_of(record.get("validation", {}), "validation/"))
         if self.lines:
             text = line(record, self.epochs, self.metric) + self._time_left(record["epoch"])
-            self.bar.console.print(printable(text), markup=False, highlight=False, soft_wrap=True)
+            self.bar.console.print(as_text(text), soft_wrap=True)
 
     def merged(self, record: dict[str, Any]) -> None:
         """Pass the scores of the merged model to the task's function."""

@@ -6,7 +6,7 @@ import math
 import time
 import warnings
 from collections.abc import Callable, Iterable, Mapping
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import torch
@@ -162,7 +162,7 @@ class DivergenceCheck:
         step = found.step - 1 - epoch * backend.steps_per_epoch
         length = self._setup.epoch_samples
         shard = Batches(backend.task, config.data, backend.replicas, found.rank or 0, config.seed, length=length)
-        return shard.indices(epoch)[step : step + 1]
+        return list(islice(shard.epoch(epoch, step), 1))
 
     def warn_of_epoch(self, record: dict[str, Any]) -> None:
         """Warn once of each sign that a run goes on with a wrong result. All processes call this."""

@@ -42,7 +42,7 @@ from hvd_gossip.utils.seeding import Seeds
 __all__ = ["Setup", "build", "check", "count_epoch_samples", "count_steps", "select_samples"]
 
 MAX_EPOCH_SAMPLES = 10**9
-"""A process may hold the indices of an epoch in memory."""
+"""Balanced batches, and the batches that a dead rank leaves, hold the indices of an epoch in memory."""
 
 
 class Setup(NamedTuple):

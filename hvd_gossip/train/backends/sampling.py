@@ -22,30 +22,39 @@ __all__ = ["Batches", "DirichletSampler", "count_batches", "cut_batch"]
 FEISTEL_ROUNDS = 6
 MAX_SHUFFLED = 4_000_000
 """Shuffling the 34 million windows of 2,000 hours of speech would take every rank seconds and 0.3 GB in each epoch."""
+BLOCK_SAMPLES = 1 << 20
+"""An epoch's order is computed for about this many samples of all replicas at a time."""
+
+Order = Callable[[int, range], np.ndarray]
+"""Returns the samples at some consecutive positions of an epoch, given the epoch and the positions."""
 
 
-def epoch_order(order_of: Callable[[int], np.ndarray], count: int, length: int, epoch: int) -> np.ndarray:
-    """Return the samples of an epoch, which continues in the passes over the data where the last one ended.
+def epoch_order(
+    order_of: Callable[[int], np.ndarray], count: int, length: int, epoch: int, positions: range
+) -> np.ndarray:
+    """Return some samples of an epoch, which continues in the passes over the data where the last one ended.
 
     Args:
         order_of: returns the order of a pass, given its number.
         count: the number of samples in a pass.
         length: the number of samples in an epoch.
         epoch: counted from 0.
+        positions: consecutive ones within the epoch.
 
     Example:
-        >>> epoch_order(lambda number: np.arange(3) + 10 * number, 3, length=2, epoch=1).tolist()
+        >>> epoch_order(lambda number: np.arange(3) + 10 * number, 3, 2, 1, range(2)).tolist()
         [2, 10]
     """
-    first, start = divmod(epoch * length, count)
-    passes = range(first, first + math.ceil((start + length) / count))
-    return np.concatenate([order_of(number) for number in passes])[start : start + length]
+    start = epoch * length + positions.start
+    stop = start + len(positions)
+    passes = range(start // count, -(-stop // count))
+    return np.concatenate([order_of(k)[max(0, start - k * count) : stop - k * count] for k in passes])
 
 
 class EpochSampler(Sampler[int]):
-    """The samples of an epoch, given a function that returns them for any epoch, and their number."""
+    """The samples of an epoch, given their `Order` and their number."""
 
-    def __init__(self, order: Callable[[int], np.ndarray], length: int) -> None:
+    def __init__(self, order: Order, length: int) -> None:
         self.order = order
         self._length = length
         self.epoch = 0
@@ -55,7 +64,8 @@ class EpochSampler(Sampler[int]):
         self.epoch = epoch
 
     def __iter__(self) -> Iterator[int]:
-        return map(int, self.order(self.epoch))
+        for start in range(0, self._length, BLOCK_SAMPLES):
+            yield from self.order(self.epoch, range(self._length)[start : start + BLOCK_SAMPLES]).tolist()
 
     def __len__(self) -> int:
         return self._length
@@ -93,7 +103,7 @@ class DirichletSampler(EpochSampler):
         count = len(self.indices)
         length = count and (length or count)
         shuffle = partial(shuffled_by, self.indices, seed, 1, rank)
-        super().__init__(lambda epoch: epoch_order(shuffle, count, length, epoch) if count else self.indices, length)
+        super().__init__(partial(epoch_order, shuffle, count, length), length)
 
 
 def shuffled_by(samples: np.ndarray | int, *seeds: int) -> np.ndarray:
@@ -101,10 +111,14 @@ def shuffled_by(samples: np.ndarray | int, *seeds: int) -> np.ndarray:
     return np.random.Generator(np.random.PCG64(seeds)).permutation(samples)
 
 
-@lru_cache(maxsize=1)
-def shuffled_once(count: int, seed: int, length: int, epoch: int) -> np.ndarray:
+shuffled_pass = lru_cache(maxsize=1)(shuffled)
+"""A pass may last for many blocks."""
+
+
+@lru_cache(maxsize=2)
+def shuffled_once(count: int, seed: int, length: int, epoch: int, positions: range) -> np.ndarray:
     """Return an `epoch_order` whose passes are those of torch's DistributedSampler, once for all replicas."""
-    return epoch_order(lambda number: shuffled(count, seed + number), count, length, epoch)
+    return epoch_order(lambda number: shuffled_pass(count, seed + number), count, length, epoch, positions)
 
 
 def permuted(positions: np.ndarray, count: int, seed: int) -> np.ndarray:
@@ -130,21 +144,30 @@ def permuted(positions: np.ndarray, count: int, seed: int) -> np.ndarray:
     return result
 
 
-def even_shard(count: int, length: int, positions: range, seed: int, is_lazy: bool, epoch: int) -> np.ndarray:
-    """Return the samples at some positions of an epoch. Positions beyond its end repeat its first samples.
+def even_shard(
+    count: int, length: int, shard: range, seed: int, is_lazy: bool, epoch: int, positions: range
+) -> np.ndarray:
+    """Return some samples of a replica's epoch. Positions beyond the end of the epoch repeat its first samples.
 
     Args:
         count: the number of samples in a pass.
         length: the number of samples in an epoch of all replicas.
-        positions: those of one replica.
+        shard: the positions of one replica in the epoch of all.
         seed: determines the order of each pass.
         is_lazy: whether to use an order of which a replica computes only its part, and not that of DistributedSampler.
         epoch: counted from 0.
+        positions: consecutive ones within the shard.
     """
-    own = np.arange(positions.start, positions.stop, positions.step) % length
+    size = shard.step
+    own = shard.start + size * np.arange(positions.start, positions.stop)
     if not is_lazy:
-        return shuffled_once(count, seed, length, epoch)[own]
-    passes, own = np.divmod(epoch * length + own, count)
+        # These ranges are the same for all replicas.
+        block = range(length)[positions.start * size : positions.stop * size]
+        inside = shuffled_once(count, seed, length, epoch, block)[own[own < length] - block.start]
+        if own[-1] < length:
+            return inside
+        return np.append(inside, shuffled_once(count, seed, length, epoch, range(length)[:size])[own[-1] % length])
+    passes, own = np.divmod(epoch * length + own % length, count)
     for number in np.unique(passes).tolist():
         own[passes == number] = permuted(own[passes == number], count, seed + number)
     return own
@@ -199,6 +222,7 @@ class Batches:
         self.rank = rank
         self.batch_size = config.step_samples
         self._minimum = task.min_batch_size
+        self._block_batches = max(1, BLOCK_SAMPLES // (self.batch_size * (1 if is_shared else size)))
         count = len(task.train)
         total = length or count
         self.sampler: EpochSampler
@@ -206,7 +230,8 @@ class Batches:
             own_length = length and math.ceil(length / size)
             self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed, own_length)
         elif is_shared:
-            self.sampler = EpochSampler(partial(epoch_order, partial(shuffled_by, count, seed, 2), count, total), total)
+            shuffle = lru_cache(maxsize=1)(partial(shuffled_by, count, seed, 2))
+            self.sampler = EpochSampler(partial(epoch_order, shuffle, count, total), total)
         else:
             positions = range(rank, total if is_exact else math.ceil(total / size) * size, size)
             is_lazy = bool(task.recipe.seed_batches or length) and count > MAX_SHUFFLED
@@ -225,5 +250,14 @@ class Batches:
 
     def select(self, epoch: int, numbers: Iterable[int]) -> Iterator[list[int]]:
         """Return the batches of one epoch that have these numbers."""
-        order = self.sampler.order(epoch)
-        return (cut_batch(order, number, self.batch_size, self._minimum) for number in numbers)
+        length = len(self.sampler)
+        step = self._block_batches * self.batch_size
+        last = (len(self) - 1) // self._block_batches
+        loaded = None
+        for number in numbers:
+            block, within = divmod(number, self._block_batches)
+            if block != loaded:
+                # The last batch may have taken over a few samples beyond its block.
+                order = self.sampler.order(epoch, range(block * step, length if block == last else (block + 1) * step))
+                loaded = block
+            yield cut_batch(order, within, self.batch_size, self._minimum)

@@ -36,17 +36,17 @@ class Passes:
 
     def next(self) -> Batch | None:
         """Return the next batch, or None for an empty shard."""
-        if self.position == len(self._order):
+        if self.position == len(self._batches):
             self.set(self.epoch + 1, 0)
-        if not self._order:
+        if not len(self._batches):
             return None
         self.position += 1
-        return self._reader.read(BatchKey(self._order[self.position - 1], self.epoch))
+        return self._reader.read(BatchKey(next(self._order), self.epoch))
 
     def set(self, epoch: int, position: int) -> None:
         """Continue behind so many batches of a pass."""
         self.epoch, self.position = epoch, position
-        self._order = self._batches.indices(self.epoch)
+        self._order = self._batches.epoch(epoch, position)
 
 
 class AsynchronousSimulation(SimulatedBackend):

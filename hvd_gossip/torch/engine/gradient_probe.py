@@ -54,8 +54,9 @@ class GradientProbe:
     def take_loss(self, optimizer: torch.optim.Optimizer) -> None:
         """Take the loss of the backward pass that is ending, if the optimizer needs it."""
         if optimizer_kinds.normalizes(optimizer) and (loss := backward_loss()) is not None:
+            # The mean over a batch without labels is NaN, but its gradient is zero.
+            magnitude = loss.detach().abs().float().nan_to_num(0.0, torch.inf)
             # Accumulated gradients belong to the sum of their losses.
-            magnitude = loss.detach().abs().float()
             self.loss = magnitude if self.loss is None else self.loss + magnitude.to(self.loss.device)
 
     def unscale(self, optimizer: torch.optim.Optimizer) -> None:

@@ -133,7 +133,7 @@ class Conventions(NamedTuple):
 
     @property
     def checks_recipes(self) -> bool:
-        """Whether metrics that depend on the batch, and schedules that end too early, are refused."""
+        """Whether metrics of whole batches, schedules that end early, and state that cannot be saved are refused."""
         return self.rules >= 2
 
 

@@ -6,7 +6,7 @@ import random
 import re
 import warnings
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -44,11 +44,21 @@ def check_same_tensors(saved: Mapping[str, Sequence[int]], own: Mapping[str, Seq
             raise ValueError(f"{now!r} now comes before {before!r}")
 
 
-def encode_changes(changes: Iterable[Change], snapshot: Snapshot) -> dict[str, Any]:
+def warn_of_loss(attribute: str) -> None:
+    """Warn of an attribute that cannot be saved."""
+    warnings.warn(
+        f"Checkpoints cannot hold the model's attribute {attribute}, so a resumed run starts with its initial value. "
+        "If later steps depend on it, keep it in tensors, numbers, lists or dicts.",
+        stacklevel=1,
+    )
+
+
+def encode_changes(
+    changes: Iterable[Change], snapshot: Snapshot, on_loss: Callable[[str], None] = warn_of_loss
+) -> dict[str, Any]:
     """Return changes by the paths of their objects. Hooks and training modes are left out, since a run sets them.
 
-    Warns:
-        UserWarning: an attribute holds an object that cannot be saved.
+    `on_loss` gets the name and the kind of each attribute that cannot be saved.
     """
     paths = {id(value): path for path, value in snapshot.objects.items()}
     saved: dict[str, Any] = {}
@@ -63,11 +73,7 @@ def encode_changes(changes: Iterable[Change], snapshot: Snapshot) -> dict[str, A
                 entry = [encode(key, paths), encode(value, paths)]
             except (UnsupportedValueError, RecursionError) as error:
                 name = readable(path if key is None else f"{path}/{key}")
-                warnings.warn(
-                    f"Checkpoints cannot hold the model's attribute {name!r} ({error}), so a resumed run starts with "
-                    "its initial value. If later steps depend on it, keep it in tensors, numbers, lists or dicts.",
-                    stacklevel=1,
-                )
+                on_loss(f"{name!r} ({error})")
             else:
                 saved.setdefault(path, []).append(entry)
     return saved

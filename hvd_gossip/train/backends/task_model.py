@@ -37,8 +37,9 @@ from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, t
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, tensors_of
-from hvd_gossip.utils.model_state import Snapshot
-from hvd_gossip.utils.seeding import seed_python
+from hvd_gossip.utils.model_state import Snapshot, apply
+from hvd_gossip.utils.saved_state import decode_changes, encode_changes
+from hvd_gossip.utils.seeding import seed_python, seeded
 from hvd_gossip.utils.torch_internals import BatchNorm
 
 __all__ = ["build_model", "check_simulated_model", "model_of", "overlapping_parts", "warn_of_lost_state"]
@@ -68,6 +69,8 @@ def build_model(
     if is_user_task(config.task):
         task, trial_size = fit_task(model, setup._replace(task=task), device)
         check_all_trained(model, task, config, device, trial_size)
+        if setup.conventions.checks_recipes:
+            check_resumable(model, task, config, device, trial_size)
         task = dataclasses.replace(task, min_batch_size=smallest_batch(setup._replace(task=task), model, device))
         warn_of_own_generator(task, config)
     if (size := config.data.batch_size or 1) < task.min_batch_size:
@@ -239,6 +242,33 @@ def check_all_trained(model: nn.Module, task: Task, config: TrainConfig, device:
             f"{title_of(config)}: the loss depends on {len(others)} tensors that require a gradient but are not "
             "parameters of the model, so they would not be trained. Move them into the model, or freeze them with "
             "requires_grad_(False)."
+        )
+
+
+def check_resumable(model: nn.Module, task: Task, config: TrainConfig, device: torch.device, size: int) -> None:
+    """Check that the second step does not depend on an attribute from the first one that checkpoints cannot hold."""
+    batch = training_batch(task, size, device)
+
+    def loss() -> Tensor:
+        with seeded(0, device=device):
+            return batch_loss(task, model, model, *copy_batch(batch)).detach()
+
+    with explained(training_title(config)), trial(model, device, config.precision), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        snapshot = Snapshot(model)
+        loss()
+        lost: list[str] = []
+        saved = encode_changes(snapshot.changes(), snapshot, lost.append)
+        if not lost:
+            return
+        uninterrupted = loss()
+        snapshot.restore()
+        apply(decode_changes(saved, snapshot, device))
+        resumed = loss()
+    if not is_close(resumed, uninterrupted, 1e-3 if device.type == "cuda" else 1e-6):
+        raise ValueError(
+            f"{title_of(config)}: the loss depends on the attribute {lost[0]}, which checkpoints cannot hold. Keep it "
+            "in tensors, numbers, lists or dicts."
         )
 
 

@@ -21,6 +21,7 @@ __all__ = [
     "DataSummary",
     "LabeledSamples",
     "Metric",
+    "Precision",
     "Recipe",
     "SampleError",
     "Samples",
@@ -32,6 +33,8 @@ __all__ = [
     "numbered_classes",
     "skew_labels",
 ]
+
+Precision = Literal["fp32", "tf32", "bf16", "fp16", "auto"]
 
 
 class SampleError(ValueError):
@@ -123,7 +126,7 @@ class Recipe:
     optimizer: str = "sgd"
     max_global_batch: int | None = None
     clip_norm: float = 0.0
-    precision: Literal["fp32", "tf32", "bf16", "fp16", "auto"] = "fp32"
+    precision: Precision = "fp32"
     channels_last: bool = False
     compile: bool = False
     evaluate: Literal["all", "sample", "averaged"] = "all"
@@ -250,13 +253,13 @@ class Task:
         min_batch_size: a final batch smaller than this is merged into the previous batch. The trainer raises it to 2
             if the model cannot train on a single sample, as with BatchNorm.
         validation: the validation set, if the data includes one. `data.validation` then uses it instead of holding out
-            training samples.
+            training samples, and `ReduceLROnPlateau` follows it.
         digest: a checksum of the data, which lets reports detect runs trained on different data, or None.
         summary: the classes and the test set of data that was read from a folder, or None.
         collate_fn: in a task file, a function that joins a list of samples to a batch, as in a `DataLoader`, or None.
         test_batch_size: the batch size of evaluations (default: 128, or the recipe's batch size for dicts).
-        batch_weight: counts the labels of a batch that are not ignored. In a task file, it follows from the arguments
-            with which the loss calls `cross_entropy` or `nll_loss`.
+        batch_weight: counts the labels of a batch, by which it is weighted in training and evaluation. In a task file,
+            it follows from the arguments with which the loss calls `cross_entropy` or `nll_loss`.
         test_loss: the loss in evaluations, or None for no test loss. By default, this is `loss` if it applies to the
             outputs of the model in evaluation mode.
         files: checksums of the code in a task file and in the modules beside it that it imports. `load` sets them.

@@ -115,7 +115,7 @@ def closest_builtin(optimizer: optim.Optimizer) -> str:
 
 
 def has_modes(optimizer: optim.Optimizer) -> bool:
-    """Return whether an optimizer has `train` and `eval`, as schedule-free ones do, which switch the model's weights."""
+    """Return whether an optimizer has `train` and `eval`, which switch the weights of a schedule-free one."""
     return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 

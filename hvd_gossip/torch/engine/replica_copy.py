@@ -46,7 +46,7 @@ def common_keys(world: World, keys: list[Any]) -> list[Any]:
 def inner_optimizers(optimizer: Optimizer) -> Iterator[tuple[str, Optimizer]]:
     """Yield an optimizer and those that it wraps, by name. One that has only this rank's share is left out."""
     yield "", optimizer
-    inner = {}
+    inner: dict[str, Optimizer] = {}
     for name, value in vars(optimizer).items():
         items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
         inner |= {f"{name}.{index}": item for index, item in enumerate(items) if isinstance(item, Optimizer)}

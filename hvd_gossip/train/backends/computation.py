@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.sim.stack import recurrent_module
 from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.base import Precision
 from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.loading import in_format
@@ -36,7 +37,7 @@ AMPERE = 8
 """The first compute capabilities with tensor cores for float16, and for bfloat16 and TF32."""
 
 
-def choose_precision(requested: str, capability: int, model: nn.Module, is_simulated: bool) -> str:
+def choose_precision(requested: Precision, capability: int, model: nn.Module, is_simulated: bool) -> Precision:
     """Return the precision of a run.
 
     Args:

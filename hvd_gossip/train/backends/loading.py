@@ -36,7 +36,7 @@ __all__ = [
     "raise_if_error",
 ]
 
-Batch = tuple[Any, Any]
+Batch = tuple[Any, ...]
 """Inputs and targets, as `hvd_gossip.tasks.datasets.fetch` returns them, or the `MicroBatches` of a step."""
 
 MAX_PREFETCHED = 64

@@ -184,8 +184,8 @@ def record_checksums(
         earlier = "the run" if origin == folder else origin
         advice = "choose another folder with --run" if origin == folder else "leave out --keep_epochs in a new run"
         warnings.warn(
-            f"{folder}: {have_changed(changed)} since {earlier} was trained. The remaining epochs use the new code, and "
-            f"reports will say so. To train all epochs with it, {advice}.",
+            f"{folder}: {have_changed(changed)} since {earlier} was trained. The remaining epochs use the new code, "
+            f"and reports will say so. To train all epochs with it, {advice}.",
             stacklevel=2,
         )
     write_about(folder, read_about(folder) | {"checksums": {"format": FORMAT, **now._asdict()}})

@@ -47,6 +47,65 @@ class Lion(optim.Optimizer):
                 momentum.lerp_(parameter.grad, 0.01)
 
 
+class ScheduleFree(optim.Optimizer):
+    """Takes gradients between the iterates z of SGD and their mean (Defazio et al., arXiv:2405.15682)."""
+
+    normalizes_gradients = False
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": 10 * lr, "count": 0, "is_training": False})
+
+    def train(self):
+        self._switch(True, 0.1)
+
+    def eval(self):
+        self._switch(False, -1 / 9)
+
+    @torch.no_grad()
+    def _switch(self, is_training, weight):
+        [group] = self.param_groups
+        for parameter, state in self.state.items() if group["is_training"] != is_training else ():
+            parameter.lerp_(state["z"], weight)
+        group["is_training"] = is_training
+
+    @torch.no_grad()
+    def step(self):
+        [group] = self.param_groups
+        assert group["is_training"]
+        group["count"] += 1
+        weight = 1 / group["count"]
+        for parameter in group["params"]:
+            if parameter.grad is None:
+                continue
+            z = self.state[parameter].setdefault("z", parameter.clone())
+            parameter.lerp_(z, weight).add_(parameter.grad, alpha=group["lr"] * (0.9 * (1 - weight) - 1))
+            z.sub_(parameter.grad, alpha=group["lr"])
+
+
+class Joined(optim.Optimizer):
+    """Two optimizers in one, with a state dict of its own, as Muon and AdamW are usually joined."""
+
+    normalizes_gradients = True
+
+    def __init__(self, model, lr):
+        vectors = [parameter for parameter in model.parameters() if parameter.ndim < 2]
+        matrices = [parameter for parameter in model.parameters() if parameter.ndim >= 2]
+        self.parts = [optim.RMSprop(matrices, lr / 10), optim.AdamW(vectors, lr)]
+        super().__init__([group for part in self.parts for group in part.param_groups], {})
+
+    def step(self):
+        for part in self.parts:
+            part.step()
+
+    def state_dict(self):
+        return {"parts": [part.state_dict() for part in self.parts]}
+
+    def load_state_dict(self, state_dict):
+        for part, own in zip(self.parts, state_dict["parts"], strict=True):
+            part.load_state_dict(own)
+        self.param_groups = [group for part in self.parts for group in part.param_groups]
+
+
 def declared_lion(model, lr):
     optimizer = Lion(model.parameters(), lr)
     optimizer.normalizes_gradients = True
@@ -79,6 +138,8 @@ OPTIMIZERS = {
     "adamw": two_groups,
     "declared": declared_lion,
     "sgd": by_name,
+    "joined": Joined,
+    "modes": lambda model, lr: ScheduleFree(model.parameters(), lr),
     "lion": lambda model, lr: Lion(model.parameters(), lr),
 }
 SCHEDULERS = {
@@ -96,13 +157,18 @@ def task(folder):
     generator = torch.Generator().manual_seed(0)
     tokens = torch.randint(7, (SAMPLES + 8, 5), generator=generator)
     labels = (tokens + 1) % 7
+    if data == "answers":
+        # A fifth of the answers are long, and have other labels than the short ones.
+        labels[::5] = tokens[::5]
+        labels[torch.arange(len(labels)) % 5 > 0, 1:] = -100
     if data == "ignored":
         labels[torch.rand(labels.shape, generator=generator) < 0.4] = -100
         labels[:SAMPLES:2] = -100
     train = TensorDataset(tokens[:SAMPLES], labels[:SAMPLES])
     test = TensorDataset(tokens[SAMPLES:], labels[SAMPLES:])
     hooks = {"optimizer": OPTIMIZERS[optimizer], "scheduler": SCHEDULERS[scheduler], "log": RECORDS.append}
-    return Task("tags", train, test, {"tagger": Tagger}, "synthetic", recipe=RECIPE, **hooks)
+    validation = TensorDataset(tokens[:9].flip(1), (tokens[:9].flip(1) + 1) % 7)
+    return Task("tags", train, test, {"tagger": Tagger}, "synthetic", recipe=RECIPE, validation=validation, **hooks)
 
 
 def config_of(kinds, n, folder, data=None, **options):
@@ -126,6 +192,8 @@ def train_plainly(kinds, n):
     torch.manual_seed(SEED)
     model = Tagger()
     optimizer = given.optimizer(model, RECIPE.lr)
+    if isinstance(optimizer, ScheduleFree):
+        optimizer.train()
     trained = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     steps = RECIPE.epochs * RECIPE.steps_per_epoch
     scheduler = given.scheduler(optimizer, steps)
@@ -135,15 +203,18 @@ def train_plainly(kinds, n):
         optimizer.zero_grad()
         batches = [given.train[own] for own in indices.T]
         losses = [nn.functional.cross_entropy(model(tokens), labels) for tokens, labels in batches]
-        (sum(losses) / n).backward()
+        tokens, labels = given.train[indices.flatten()]
+        nn.functional.cross_entropy(model(tokens), labels).backward()
         norm = nn.utils.clip_grad_norm_(trained, RECIPE.clip_norm)
         history.append((optimizer.param_groups[0]["lr"], losses[0].item(), norm.item()))
         optimizer.step()
         if not isinstance(scheduler, schedulers.ReduceLROnPlateau):
             scheduler.step()
         elif step % RECIPE.steps_per_epoch == 0:
-            tokens, labels = given.test[:]
+            tokens, labels = given.validation[:]
             scheduler.step(nn.functional.cross_entropy(model(tokens), labels).item())
+    if isinstance(optimizer, ScheduleFree):
+        optimizer.eval()
     return model.state_dict(), history
 
 

@@ -165,7 +165,7 @@ def test_batches_that_workers_have_taken_from_a_shared_order_survive_a_checkpoin
     assert "40 steps of the next one" in train(1, *options).check().out
     assert records(tmp_path)[0]["loss"] == whole["loss"]
     state = torch.load(newest_checkpoint(tmp_path) / "rank_00000.pt")
-    assert len(state["replicas"]["losses"]) == 45
+    assert len(state["replicas"]["losses"]["values"]) == 45
 
 
 def test_impossible_intervals_are_refused(commands, tmp_path):

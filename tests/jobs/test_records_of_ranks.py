@@ -79,8 +79,9 @@ def test_the_statistics_of_the_merged_model_include_the_shard_of_a_dead_rank(pyt
     assert torch.load("run/merged.pt")["0.running_mean"].item() == pytest.approx(1, abs=0.03)
 
 
-def test_ranks_continue_a_run_of_format_4_within_its_epoch(train, tmp_path, monkeypatch):
-    monkeypatch.chdir(folder := shutil.copytree(ROOT / "tests/released/stored_format_4", tmp_path / "stored"))
+@pytest.mark.parametrize("stored", ["stored_format_4", "stored_format_5"])
+def test_ranks_continue_a_stored_run_within_its_epoch(train, tmp_path, monkeypatch, stored):
+    monkeypatch.chdir(folder := shutil.copytree(ROOT / "tests/released" / stored, tmp_path / "stored"))
     train(2, "--config", "ranks/config.yaml").check()
     expected = json.loads((folder / "expected.json").read_text())["ranks"]
     record = records(folder / "ranks")[-1]

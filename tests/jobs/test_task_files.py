@@ -142,3 +142,39 @@ def test_ctrl_c_under_mpirun_names_the_last_checkpoint(tmp_path):
     assert re.search(r"interrupted. The last checkpoint is from \d+ of 4000 epochs .* again to resume", job.err), (
         job.text
     )
+
+
+NUMBERED = """
+import multiprocessing, torch
+from hvd_gossip.tasks import Recipe, Task
+
+# This stands for the order of a set, which differs between processes.
+SHIFT = {}
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 32
+
+    def __getitem__(self, index):
+        return torch.ones(2) * index, (index + SHIFT) % 3
+
+def task(folder):
+    models = dict(linear=lambda: torch.nn.Linear(2, 3))
+    return Task("t", Samples(), Samples(), models, "synthetic", recipe=Recipe(epochs=1, batch_size=4))
+"""
+
+
+@pytest.mark.parametrize(
+    ("shift", "workers", "message"),
+    [
+        ("__import__('mpi4py.MPI').MPI.COMM_WORLD.rank", 0, "the ranks disagree about the training data and the test"),
+        ("int(multiprocessing.current_process().name != 'MainProcess')", 1, "worker has other test data than its rank"),
+    ],
+    ids=["ranks", "workers"],
+)
+def test_processes_that_number_their_labels_differently_are_refused(cli, tmp_path, shift, workers, message):
+    (tmp_path / "numbered.py").write_text(NUMBERED.format(shift))
+    job = cli(2, "train", "--task", tmp_path / "numbered.py", "--run", tmp_path / "run", "--data.workers", workers)
+    assert job.status == 2
+    assert job.err.count(message) == 1
+    assert not (tmp_path / "run").exists()

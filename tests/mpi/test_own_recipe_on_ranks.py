@@ -36,6 +36,8 @@ def train_in_parts(here, config):
         ("sgd,sequential,ignored", {"allreduce_backend": "horovod"}),
         ("adamw,plateau,all", {"algorithm": "mean", "allreduce_backend": "horovod"}),
         ("lion,numpy,all", {"data": {"workers": 1}}),
+        ("joined,linear,answers", {"algorithm": "mean", "allreduce_backend": "horovod"}),
+        ("modes,milestones,answers", {"algorithm": "mean", "allreduce_backend": "horovod"}),
     ],
 )
 def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(here, folder, kinds, options):
@@ -47,13 +49,34 @@ def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(here, folder, kinds
     assert not RECORDS
 
 
-def test_balanced_batches_accumulate_in_short_epochs(here, folder):
-    train_in_parts(here, config_of(PLAIN, here.size, folder, {"sharding": "balanced"}))
-    torch.testing.assert_close(weights(folder), dict(train_plainly(PLAIN, here.size)[0]), rtol=0, atol=2e-5)
+@pytest.mark.parametrize("kinds", [PLAIN, "adamw,linear,answers"])
+def test_balanced_batches_accumulate_in_short_epochs(here, folder, kinds):
+    train_in_parts(here, config_of(kinds, here.size, folder, {"sharding": "balanced"}))
+    torch.testing.assert_close(weights(folder), dict(train_plainly(kinds, here.size)[0]), rtol=0, atol=2e-5)
+
+
+@pytest.mark.parametrize("kinds", ["adamw,linear,answers", "sgd,linear,ignored"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "mean"])
+def test_ranks_train_the_model_of_one_replica_on_the_same_global_batch(here, folder, kinds, algorithm):
+    options = {"algorithm": algorithm, "allreduce_backend": "mpi" if algorithm == "allreduce" else "horovod"}
+    data = {"batch_size": 1, "accumulation": 1}
+    train_in_parts(here, config_of(kinds, here.size, folder / "ranks", data, **options))
+    if here.rank == 0:
+        run.simulate(config_of(kinds, 1, folder / "one", data | {"batch_size": here.size}))
+        torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "one"), rtol=0, atol=2e-5)
 
 
 @pytest.mark.parametrize("clip_norm", [0.0, 0.6])
-@pytest.mark.parametrize("kinds", ["adamw,sequential,ignored", "sgd,cycle,ignored", "declared,linear,all"])
+@pytest.mark.parametrize(
+    "kinds",
+    [
+        "adamw,sequential,ignored",
+        "sgd,cycle,ignored",
+        "declared,linear,all",
+        "modes,linear,answers",
+        "joined,linear,all",
+    ],
+)
 @pytest.mark.parametrize("method", [{"algorithm": "gossip"}, RING, RING | {"overlap": True}], ids=str)
 def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
     options = {**method, "log_every": 1, "optimizer": OptimizerConfig(clip_norm=clip_norm), "probe_every": 5}
@@ -66,6 +89,16 @@ def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
     torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "simulated"), rtol=0, atol=2e-5)
     simulated = [record["step/gradient_norm"] for record in RECORDS if "step/lr" in record]
     assert on_ranks == pytest.approx(simulated, rel=1e-3)
+
+
+@pytest.mark.parametrize("kinds", ["adamw,linear,ignored", "sgd,linear,ignored"])
+@pytest.mark.parametrize("method", [{"algorithm": "gossip"}, RING], ids=str)
+def test_ranks_equal_the_simulator_if_batches_have_no_labels(here, folder, kinds, method):
+    data = {"batch_size": 1, "accumulation": 1}
+    train_in_parts(here, config_of(kinds, here.size, folder / "ranks", data, **method))
+    if here.rank == 0:
+        run.simulate(config_of(kinds, here.size, folder / "simulated", data, **method))
+        torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "simulated"), rtol=0, atol=2e-5)
 
 
 @pytest.mark.parametrize("sharding", ["static", "dynamic"])

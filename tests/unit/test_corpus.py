@@ -88,7 +88,8 @@ def test_only_files_without_text_are_skipped(tmp_path):
     ("files", "message"),
     [
         ({"a.jsonl": LINES + '\n{"body": "b"}'}, "a.jsonl, record 301 has no string field 'text': {'body'"),
-        ({"a.jsonl": LINES + '\n{"text": null, "body": "b"}' * 30}, "'text' is null in 30 of 330 records"),
+        ({"a.jsonl": LINES + '\n{"text": null, "id": 3}' * 30}, "'text' is null in 30 of 330 records"),
+        ({"a.jsonl": LINES + '\n{"text": null, "body": ["b"]}'}, "record 301: 'text' is null, but 'body' holds text"),
         ({"a.json": LINES.replace('"text"', '"body"'), "b.txt": TEXT}, "a.json has no string field 'text'"),
         ({"a.txt": "no mark".encode("utf-16-le")}, "a.txt is not UTF-8 text.*UTF-16LE"),
         ({"a.txt": TEXT, "more.zip": b"PK\3\4\0"}, "more.zip is not UTF-8 text"),

@@ -1,6 +1,7 @@
 """A task's own optimizer and scheduler, accumulation, epochs of some steps, and the records of steps."""
 
 import dataclasses
+import json
 import math
 import sys
 from collections import Counter
@@ -57,6 +58,8 @@ def samples_read(monkeypatch):
         "lion,milestones,all",
         "lion,numpy,ignored",
         "adamw,plateau,all",
+        "joined,linear,answers",
+        "modes,milestones,answers",
     ],
 )
 def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(tmp_path, kinds):
@@ -67,7 +70,9 @@ def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(tmp_path, kinds):
     check_run(kinds, 2, tmp_path)
 
 
-@pytest.mark.parametrize("kinds", ["adamw,sequential,ignored", "sgd,plateau,all"])
+@pytest.mark.parametrize(
+    "kinds", ["adamw,sequential,ignored", "sgd,plateau,all", "joined,linear,all", "modes,linear,answers"]
+)
 @pytest.mark.parametrize(
     "options",
     [
@@ -153,7 +158,8 @@ def test_records_reach_the_callback_and_tensorboard_once(tmp_path):
         run.simulate(config)
     run.simulate(config)
     kinds = ["config" if "config" in record else ("epoch" in record, record["step"]) for record in RECORDS]
-    assert kinds == ["config", (0, 3), (1, 4), "config", (0, 6), (1, 8), (0, 9), (0, 12), (1, 12)]
+    assert kinds == ["config", (0, 3), (1, 4), "config", (0, 6), (1, 8), (0, 9), (0, 12), (1, 12), (0, 12)]
+    assert RECORDS[-1]["merged/loss"] == json.loads((tmp_path / "merged.json").read_text())["loss"]
     assert RECORDS[0]["config"]["optimizer.group1.betas"] == (0.9, 0.95)
     assert RECORDS[0]["config"]["data.accumulation"] == 3
     assert all(isinstance(value, int | float) for record in RECORDS[4:] for value in record.values())
@@ -193,7 +199,7 @@ def test_a_search_without_a_test_loss_goes_by_the_metric():
 FILE = """
 import dataclasses, own_recipes, torch
 from torch import optim
-from hvd_gossip.tasks import Recipe
+from hvd_gossip.tasks import Metric, Recipe
 
 def task(folder):
     return dataclasses.replace(own_recipes.task("adamw,linear,all"), {})
@@ -217,6 +223,15 @@ def task(folder):
         ("scheduler=lambda o, steps: optim.lr_scheduler.OneCycleLR(o, 0.1, steps)", {}, "ignores the optimizer's"),
         ("scheduler=lambda o, steps: optim.lr_scheduler.ReduceLROnPlateau(o, 'max')", {}, "lower metric is better"),
         ("scheduler=lambda o, _: optim.lr_scheduler.OneCycleLR(o, o.defaults['lr'], 2)", {}, "after 3 of 12 steps"),
+        ("scheduler=lambda o, _: optim.lr_scheduler.StepLR(o, 7)", {"epochs": 60}, "negligible within 48 of 240"),
+        ("scheduler=lambda o, _: optim.lr_scheduler.MultiStepLR(o, [3, 6])", {"epochs": 60}, "negligible"),
+        ("scheduler=lambda o, _: optim.lr_scheduler.PolynomialLR(o, 3)", {}, "negligible within 3 of 12"),
+        ("scheduler=own_recipes.SCHEDULERS['plateau'], validation=None", {}, "must not follow the test set"),
+        (
+            "scheduler=own_recipes.SCHEDULERS['plateau'], test_loss=None, metric=Metric('x', lambda y, _: y[:, 0, 0])",
+            {},
+            "would follow the loss, but the model has none",
+        ),
         ("log=lambda record: record['step']", {}, "log(record) failed: KeyError"),
         ("recipe=Recipe(weight_decay=0.1)", {}, "Recipe.weight_decay has no effect"),
         ("recipe=Recipe(warmup_epochs=0.1)", {}, "Recipe.warmup_epochs has no effect"),
@@ -227,7 +242,7 @@ def task(folder):
         ("", {"optimizer.name": "sgd"}, "is meant for its own optimizer"),
         ("", {"lr.warmup_epochs": 1}, "--lr.warmup_epochs has no effect"),
         ("", {"steps_per_epoch": 10**12}, "at most 1,000,000,000 samples"),
-        ("scheduler=None", {"lr.decay": "task"}, "but it has none"),
+        ("scheduler=None, validation=None", {"lr.decay": "task"}, "but it has none"),
     ],
 )
 def test_mistakes_get_one_line_before_training(tmp_path, capsys, change, options, message):
@@ -256,11 +271,8 @@ def test_class_weights_count_in_accumulation_and_in_the_test_loss(tmp_path):
     assert parts == pytest.approx(whole, rel=1e-5)
 
 
-def test_a_run_tells_of_omitted_parameters_and_of_a_scheduler_in_epochs(tmp_path, capsys):
-    change = "optimizer=own_recipes.by_name, scheduler=lambda o, steps: optim.lr_scheduler.PolynomialLR(o, 3)"
-    with pytest.warns(UserWarning, match="has kept the learning rate at 0 since step 3 of 12") as caught:
-        simulate_file(tmp_path, change)
-    assert len(caught) == 1
+def test_a_run_tells_of_omitted_parameters(tmp_path, capsys):
+    simulate_file(tmp_path, "optimizer=own_recipes.by_name")
     assert (
         "2 tensors are frozen, because the optimizer leaves them out: norm.weight, norm.bias" in capsys.readouterr().out
     )

@@ -419,8 +419,9 @@ def calling_scaler(optimizer: torch.optim.Optimizer) -> torch.amp.GradScaler | N
     """Return the scaler that has called the optimizer's `step`; it hands itself over only by a deprecated argument."""
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
-        scaler = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
-        if isinstance(scaler, torch.amp.GradScaler) and id(optimizer) in scaler._per_optimizer_states:
+        scaler: Any = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
+        is_scaling = isinstance(scaler, torch.amp.GradScaler) and scaler.is_enabled()
+        if is_scaling and id(optimizer) in scaler._per_optimizer_states:
             return scaler
     return None
 

@@ -223,9 +223,10 @@ def test_harmless_edits_pass_while_the_replicas_differ(clip, dtype):
 
 
 @pytest.mark.parametrize("clips", [False, True])
-def test_each_rank_may_have_its_own_loss_scale(clips):
+@pytest.mark.parametrize("enabled", [True, False])
+def test_each_rank_may_have_its_own_loss_scale(clips, enabled):
     model, optimizer = build(**COMPLETE)
-    scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (3 + hvd.rank()))
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (3 + hvd.rank()), enabled=enabled)
     for step in range(5):
         optimizer.zero_grad()
         scaler.scale(own_loss(model, step)).backward()

@@ -117,13 +117,13 @@ def test_moved_data_and_other_replicas_are_no_change(capsys):
 def test_an_unfinished_run_goes_on_and_its_records_say_so(options, folder):
     simulate("--elastic true")
     shutil.rmtree("run/checkpoints/epoch_00002")
-    correct_a_label()
-    with pytest.warns(UserWarning, match="the training data has changed since (the )?run was trained"):
+    Path("own.py").write_text(TASK + "more = 1")
+    with pytest.warns(UserWarning, match="own.py has changed since (the )?run was trained"):
         simulate(f"--elastic true {options}")
     simulate(f"--elastic true {options}")
     simulate(f"--init_from {folder} --keep_epochs true --epochs 3 --run longer")
     for name in (folder, "longer"):
-        assert notes(name) == [f"{name}: the training data has changed during the run, after 1 of its epochs"]
+        assert notes(name) == [f"{name}: own.py has changed during the run, after 1 of its epochs"]
 
 
 def test_a_finished_elastic_run_gets_no_further_part_with_other_data(capsys):

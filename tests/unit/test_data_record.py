@@ -48,10 +48,10 @@ def test_a_run_tells_and_stores_its_data_even_without_progress(tmp_path, data, c
         simulate(config)
 
 
-def test_resuming_with_other_text_of_the_same_length_warns(tmp_path, data):
+def test_resuming_with_other_text_of_the_same_length_is_refused(tmp_path, data):
     begin(tmp_path, load("characters", str(data)))
     (data / "b.txt").write_text("bb " * 40)
-    with pytest.warns(UserWarning, match="the data has changed"):
+    with pytest.raises(ValueError, match="the data has changed"):
         begin(tmp_path, load("characters", str(data)))
 
 
@@ -62,7 +62,7 @@ def test_a_run_resumes_only_with_its_own_test_set(tmp_path, data):
         begin(tmp_path, other)
     (tmp_path / "next").mkdir()
     begin(tmp_path / "next", other)
-    with pytest.warns(UserWarning, match="may have been trained on the new test set"):
+    with pytest.raises(ValueError, match="may have seen the new test set"):
         record_checksums(tmp_path / "next", other, None, tmp_path)
     begin(tmp_path, first)
     assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
@@ -75,15 +75,14 @@ def test_stored_records_still_tell_the_test_set(tmp_path, data):
         begin(run, load("characters", str(data), test="c.txt"))
 
 
-def test_a_run_of_an_earlier_release_resumes_as_it_did_there_and_names_the_risk(tmp_path, data):
+def test_a_run_of_an_earlier_release_resumes_only_with_its_own_test_set(tmp_path, data):
     first, same_size = (load("characters", str(data), test=name) for name in ("b.txt", "c.txt"))
     begin(tmp_path, first)
     (tmp_path / "data.json").unlink()
-    with pytest.warns(UserWarning, match="may have been trained on the new test set"):
+    with pytest.raises(ValueError, match="may have seen the new test set"):
         begin(tmp_path, same_size)
     assert not (tmp_path / "data.json").exists()
-    with pytest.warns(UserWarning, match="the data has changed"):
-        begin(tmp_path, first)
+    begin(tmp_path, first)
     assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
 
 

@@ -78,8 +78,11 @@ def test_workers_read_every_batch_and_change_no_result(kind, monkeypatch):
         "random transforms": ["--task=noise.py"],
     }[kind]  # fmt: skip
     expected = simulate("alone", *options)
-    monkeypatch.setattr(BatchReader, "read", lambda *_: pytest.fail("the training process has read a batch"))
+    own_reads = []
+    before_each_call(monkeypatch, BatchReader, "read", lambda _, key: own_reads.append(key.epoch))
     assert simulate("workers", *options, "--data.workers=2") == expected
+    # It reads one test batch twice, to compare it with a worker's.
+    assert own_reads == [None, None]
 
 
 def test_a_batch_has_new_random_numbers_in_each_epoch_and_run():

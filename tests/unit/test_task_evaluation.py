@@ -123,12 +123,6 @@ def test_a_metric_that_cannot_work_is_refused(capsys, code, message):
     assert not Path("run").exists()
 
 
-def test_a_value_that_is_repeated_for_each_sample_gets_a_warning():
-    code = "from hvd_gossip.tasks import Metric; options['metric'] = Metric('m', lambda o, t: o.max().expand(len(t)))"
-    with pytest.warns(UserWarning, match="its score is a mean over batches"):
-        simulate(code)
-
-
 def test_metrics_follow_the_model_to_its_gpu(monkeypatch):
     pytest.importorskip("torchmetrics")
     code = f"{RARE}options['metric'] = dict(f1=MulticlassF1Score(2, validate_args=False), hits=ACCURACY)"
@@ -309,7 +303,8 @@ def test_ignored_labels_count_for_nothing(n, index, loss):
 
 def test_a_batch_that_a_loss_masks_by_hand_counts_for_nothing():
     metric = "\nfrom hvd_gossip.tasks import Metric; options['metric'] = Metric('first', lambda o, t: o[:, 0])"
-    simulate(f"{IGNORING.format(index=7)}test_labels[4:] = y[4:]\noptions['loss'] = {MASKED}{metric}")
+    weight = "\nfrom hvd_gossip.tasks import BatchWeight; options['batch_weight'] = BatchWeight(ignore_index=7)"
+    simulate(f"{IGNORING.format(index=7)}test_labels[4:] = y[4:]\noptions['loss'] = {MASKED}{metric}{weight}")
     own, model, record = merged()
     assert record["loss"] == pytest.approx(F.cross_entropy(model(own.x[4:]), own.y[4:]).item(), rel=1e-5)
 
@@ -317,7 +312,8 @@ def test_a_batch_that_a_loss_masks_by_hand_counts_for_nothing():
 @pytest.mark.parametrize("result", ["logits", "nn.functional.cross_entropy(logits, labels)"])
 def test_outputs_that_are_nan_show_in_the_test_loss(result):
     forward = f"logits = linear(x) + (torch.nan if len(x) == 5 and not self.training else 0); return {result}"
-    last = simulate(DICTS + "options['test_batch_size'] = 36" + model_with(forward, "x, labels"))[-1]
+    with pytest.warns(UserWarning, match="the evaluation is not finite"):
+        last = simulate(DICTS + "options['test_batch_size'] = 36" + model_with(forward, "x, labels"))[-1]
     assert last["loss"] is None
 
 

@@ -1,12 +1,11 @@
 # The same image as that of hvd_gossip.def, for podman, buildah and docker.
 # Build it from the root of the checkout, or by containers/build.sh. containers/README.rst describes how to use it.
-ARG debian=bookworm-20250520-slim
-ARG base=docker.io/library/debian:${debian}
+ARG base=docker.io/library/python:3.14.8-slim-bookworm
 FROM ${base}
 
 ARG commit=unknown
 ARG snapshot=0
-ARG torch=torch==2.13.0
+ARG torch=torch==2.16.0
 ARG mpi=openmpi
 ARG horovod=1
 ARG packages=

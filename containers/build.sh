@@ -3,15 +3,14 @@
 #
 #   bash containers/build.sh                          the image hvd_gossip.sif, or the tag hvd_gossip
 #   bash containers/build.sh --output FILE_OR_TAG     under another name
-#   bash containers/build.sh torch=torch==2.9.1 …     with other build arguments:
+#   bash containers/build.sh torch=torch==2.15.0 …    with other build arguments:
 #     packages     further requirements for pip, separated by spaces, such as packages="timm transformers"
 #     torch        the requirement that pip installs; the Linux builds on PyPI run with and without GPUs
 #     mpi          openmpi or mpich: the MPI inside the container
 #     horovod      1, or 0 to leave out the centralized baseline
 #     index        pip's index of packages, if it is not PyPI        (default: PIP_INDEX_URL)
 #     extra_index  a second one, for example of PyTorch's CPU builds (default: PIP_EXTRA_INDEX_URL)
-#     debian       the tag of Debian's image
-#     base         another image with Debian; for Apptainer also a .sif file or a folder, as debootstrap makes it
+#     base         another image with apt and Python 3.14; for Apptainer also a .sif file or a folder
 #     snapshot     1 for Debian's packages of the day of that image
 #
 # Environment variable, optional:
@@ -40,9 +39,7 @@ build_sif() {
   local tool=$1 output argument options=(); output=$(realpath -m -- "$2"); shift 2
   [ "$(id -u)" = 0 ] || options+=(--fakeroot)
   for argument in "$@"; do
-    if [[ $argument == debian=* ]]; then
-      argument=base=debian:${argument#debian=}
-    elif [[ $argument == base=* && -e ${argument#base=} ]]; then
+    if [[ $argument == base=* && -e ${argument#base=} ]]; then
       options+=(--build-arg=bootstrap=localimage)
       argument=base=$(realpath -- "${argument#base=}")
     elif [[ $argument == base=[./]* || $argument == base=*.sif ]]; then

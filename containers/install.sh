@@ -18,9 +18,12 @@ use_snapshot() {
 
 install_debian_packages() {
   [ "${HVD_GOSSIP_SNAPSHOT:-0}" = 0 ] || use_snapshot
-  apt-get update -qq
   # mpirun starts processes on other nodes by ssh if it runs inside the container.
-  apt-get install -qq --no-install-recommends ca-certificates cmake g++ make openssh-client python3-dev python3-venv
+  local packages=(ca-certificates cmake g++ make openssh-client)
+  # Python's own images have it in /usr/local.
+  [ -x /usr/local/bin/python3 ] || packages+=(python3-dev python3-venv)
+  apt-get update -qq
+  apt-get install -qq --no-install-recommends "${packages[@]}"
   apt-get clean
   rm -rf /var/lib/apt/lists/*
 }

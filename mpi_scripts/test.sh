@@ -45,8 +45,7 @@ bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # timm imports torchvision, whose wheel may not fit this build of PyTorch, and would then break transformers. Both go
 # into a folder that only the tests of timm use.
 [ "$parts" = quick ] || [ -d "$VIRTUAL_ENV/vision/timm" ] ||
-  pip install -qq --disable-pip-version-check --no-deps --target "$VIRTUAL_ENV/vision" timm \
-    "torchvision==0.$(($(pip show torch | sed -n 's/^Version: 2\.\([0-9]*\).*/\1/p') + 15)).*" &
+  pip install -qq --disable-pip-version-check --no-deps --target "$VIRTUAL_ENV/vision" timm torchvision &
 # PyTorch's builds for GPUs bring Triton. Its interpreter and its compiler also run without a GPU.
 [ "$parts" = quick ] || pip show -q triton 2>/dev/null || pip install -qq --disable-pip-version-check triton
 wait

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Test this package with other versions of Python and its dependencies, each in a temporary environment.
 #
-#   bash mpi_scripts/test_versions.sh                          the oldest and the newest versions that are supported
-#   bash mpi_scripts/test_versions.sh python3.10 minimums      exactly the lower bounds in pyproject.toml
-#   bash mpi_scripts/test_versions.sh python3.12 torch==2.8.0  this PyTorch, and the newest of all other packages
+#   bash mpi_scripts/test_versions.sh                           exactly the lower bounds in pyproject.toml
+#   bash mpi_scripts/test_versions.sh python3.15 minimums       those with another Python
+#   bash mpi_scripts/test_versions.sh python3.14 torch==2.15.0  this PyTorch, and the newest of all other packages
 #
 # pip downloads a few gigabytes for each pair. With `minimums`, HVD_GOSSIP_TORCH replaces the lower bound of PyTorch,
 # which then remains untested. The other environment variables of setup.sh count here too.
@@ -12,8 +12,8 @@ set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-if [ $# = 0 ]; then set -- python3.10 minimums python3.13 torch==2.13.0; fi
-if (($# % 2)); then echo "expected pairs such as 'python3.10 minimums', but got '$*'" >&2; exit 2; fi
+if [ $# = 0 ]; then set -- python3.14 minimums; fi
+if (($# % 2)); then echo "expected pairs such as 'python3.14 minimums', but got '$*'" >&2; exit 2; fi
 
 # Besides PyTorch and NumPy, which all of them use, these tests cover the following packages.
 unit=(

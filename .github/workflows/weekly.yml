@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # Tests with several hosts need root, for their namespaces.
       - run: >-
           sudo --preserve-env=HVD_GOSSIP_TORCH,HVD_GOSSIP_HOROVOD
@@ -35,15 +35,9 @@ jobs:
   versions:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - { python: "3.10", packages: minimums }
-          - { python: "3.13", packages: torch==2.13.0 }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-      - run: bash mpi_scripts/test_versions.sh python${{ matrix.python }} ${{ matrix.packages }}
+          python-version-file: .python-version
+      - run: bash mpi_scripts/test_versions.sh

@@ -372,7 +372,7 @@ class BalancedLoader:
             return None
         return OBSTACLES[obstacle]
 
-    def _cut_batches(self, order: np.ndarray, parts: deque[Part]) -> Generator[list[int], None, None]:
+    def _cut_batches(self, order: np.ndarray, parts: deque[Part]) -> Generator[list[int]]:
         """Yield the indices of this rank's batches. With workers, this runs ahead of the script."""
         rank = self._ranks.rank
         shares = self._pace.shares

@@ -5,7 +5,6 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -24,7 +23,6 @@ __all__ = ["link_options", "measure_links", "network_report"]
 
 Peers = Mapping[int, tuple[int, int]]
 """For each rank that takes part, the rank that it sends to and the one that it receives from."""
-T = TypeVar("T")
 ROUND_TRIPS = 50
 SMALL_MESSAGES = 100
 LINK_BYTES = 8 << 20
@@ -123,7 +121,7 @@ def measure_links(world: World) -> dict[str, Link]:
     return links
 
 
-def choose(items: Sequence[T]) -> list[T]:
+def choose[T](items: Sequence[T]) -> list[T]:
     """Return the first, the middle and the last one.
 
     Example:

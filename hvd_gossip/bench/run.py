@@ -184,7 +184,7 @@ def parse_size(text: str) -> int:
     match = re.fullmatch(r"\s*([0-9.]+(?:e[0-9]+)?)\s*([A-Za-z]*)\s*", text)
     try:
         count = int(float(match[1]) * UNITS[match[2].upper()]) // 4 if match else 0
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         count = 0
     if count < 1:
         raise ValueError(f"A size must be at least 4 bytes, written like 4KB, 1MB or 100MiB, but got {text!r}.")

@@ -57,7 +57,7 @@ def mpirun_version(environment: Mapping[str, str] = os.environ) -> str:
 def version_of(path: str) -> str:
     try:
         result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return f"{path} (no answer)"
     lines = [line.strip() for line in (result.stdout or result.stderr).splitlines() if line.strip()]
     # MPICH's launcher prints its version on a line of its own.

@@ -358,7 +358,7 @@ def outline(folder: Path) -> Outline:
     try:
         status = (path := copy_path(folder)).stat()
         return read_outline(path, status.st_mtime_ns, status.st_size)
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return Outline()
 
 

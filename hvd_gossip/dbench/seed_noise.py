@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from functools import cache
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import scipy.special
@@ -23,7 +23,6 @@ from hvd_gossip.dbench.statistics import CONFIDENCE, POWER, ROUNDING, Interval
 
 __all__ = ["Estimate", "SeedNoise", "Variance", "planned", "slope_weights"]
 
-Key = TypeVar("Key", bound=Hashable)
 MIN_PAIRED_SEEDS = 3
 """With fewer seeds, pairing loses more degrees of freedom than it is worth."""
 OUTLIER_CHANCE = 0.01
@@ -98,7 +97,7 @@ class Estimate(NamedTuple):
         return self._replace(value=sign * self.value)
 
 
-class SeedNoise(Generic[Key]):
+class SeedNoise[Key: Hashable]:
     """The results of several implementations, each of which helps to estimate the noise of the others.
 
     Args:
@@ -229,7 +228,7 @@ def tukey_factor(implementations: int, freedom: float) -> float:
     return float(scipy.stats.studentized_range.ppf(CONFIDENCE, implementations, freedom)) / math.sqrt(2)
 
 
-def slope_weights(places: Mapping[Key, float]) -> dict[Key, float]:
+def slope_weights[Key: Hashable](places: Mapping[Key, float]) -> dict[Key, float]:
     """Return the weights whose sum of the results is the slope of their least-squares line.
 
     Example:

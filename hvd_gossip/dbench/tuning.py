@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, completed, run_spec, run_specs
 from hvd_gossip.dbench.runs import is_finished, validation_score
@@ -21,10 +21,8 @@ __all__ = [
     "searches",
 ]
 
-Setting = TypeVar("Setting")
 
-
-def local_search(
+def local_search[Setting](
     first: Iterable[Setting],
     loss: Callable[[Setting], Any],
     neighbors: Callable[[Setting, list[Setting]], Iterable[Setting]] = lambda best, tried: (),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.edges import Pairs, from_pairs
@@ -17,7 +16,6 @@ from hvd_gossip.utils import spec_string
 
 __all__ = ["AUTO", "DENSE", "GRAPHS", "build_static", "expand", "help_text", "is_auto", "register", "schedule"]
 
-Factory = TypeVar("Factory", bound=Callable[..., "Topology | Schedule | Pairs"])
 
 GRAPHS: dict[str, Callable[..., Topology | Schedule | Pairs]] = {}
 """The functions that build graphs, by name. They take the number of replicas n and the options of a spec string,
@@ -31,7 +29,7 @@ def is_auto(graph: object) -> bool:
     return isinstance(graph, str) and graph == AUTO
 
 
-def register(factory: Factory) -> Factory:
+def register[Factory: Callable[..., "Topology | Schedule | Pairs"]](factory: Factory) -> Factory:
     """Add a function that builds a graph to `GRAPHS`, under its own name."""
     GRAPHS[factory.__name__] = factory
     return factory

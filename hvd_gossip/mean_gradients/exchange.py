@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -44,7 +44,7 @@ SLICE_BYTES = 512 << 10
 ALIGNED_BLOCKS = 16
 """So many packed blocks fill a multiple of 16 bytes. NCCL copies other messages byte by byte."""
 
-Compression: TypeAlias = torch.dtype | Literal["auto"] | None
+type Compression = torch.dtype | Literal["auto"] | None
 """With "auto", the mean takes 4 bits between nodes. A dtype holds between all ranks, and None is exact."""
 
 

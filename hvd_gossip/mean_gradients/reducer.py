@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import filterfalse
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -57,10 +57,7 @@ class Sender(Protocol):
     def finish(self) -> None: ...
 
 
-SenderT = TypeVar("SenderT", bound=Sender)
-
-
-class Reducer(Generic[SenderT]):
+class Reducer[SenderT: Sender]:
     """Averages the gradients of some parameters. All ranks create it together.
 
     Args:

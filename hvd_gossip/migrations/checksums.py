@@ -59,7 +59,7 @@ def checksum_of_format_1(source: bytes) -> str:
     """Return the checksum of a file as format 1 has it under this version of Python."""
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return digest(source)
     for node in ast.walk(tree):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node) is not None:

@@ -61,7 +61,7 @@ def lacks_default(path: Path) -> bool:
     """Return whether an about.json is from the time when the default was dpsgd, which it then did not record."""
     try:
         about = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         # A damaged run is reported when it is read.
         return False
     return isinstance(about, dict) and "task" in about and "default_algorithm" not in about

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import groupby
-from typing import TypeAlias, cast
+from typing import cast
 
 import numpy as np
 import scipy.sparse as sp
@@ -36,7 +36,7 @@ __all__ = ["ExactMeanMixer", "GroupedMixer", "MatrixMixer", "column_pieces", "me
 
 PIECE_BYTES = 1 << 22
 """Columns of so many bytes are mixed at a time: they stay in the cache, and mixing needs no second `[n, d]`."""
-Matrix: TypeAlias = sp.csr_array | Tensor
+type Matrix = sp.csr_array | Tensor
 """W for one device and dtype."""
 
 

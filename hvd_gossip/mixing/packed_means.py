@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -36,7 +36,7 @@ __all__ = [
 ]
 
 MAX_GROUP = 32
-Leftovers: TypeAlias = dict[tuple[int, ...], Tensor]
+type Leftovers = dict[tuple[int, ...], Tensor]
 """What was rounded away from the sums of this process, by their place in the mean."""
 
 

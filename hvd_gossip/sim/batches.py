@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -15,9 +15,9 @@ from hvd_gossip.utils.torch_internals import tree_flatten, tree_unflatten
 
 __all__ = ["Batch", "Batches", "Group", "UnstackableError", "each_batch", "group_batches", "split_group"]
 
-Batch: TypeAlias = tuple[Any, ...]
+type Batch = tuple[Any, ...]
 """The arguments of a loss besides the model, for example inputs and labels. Each may be a structure of tensors."""
-Batches: TypeAlias = Batch | Mapping[str, Any] | Sequence[Batch | None]
+type Batches = Batch | Mapping[str, Any] | Sequence[Batch | None]
 """One batch with tensors of shape `[n, …]`, or a list with the batch of each replica."""
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 __all__ = ["Event", "EventQueue", "to_seconds", "to_ticks"]
 
 TICKS_PER_SECOND = 10**12
 """Virtual time counts whole picoseconds: sums are exact, and a resumed run has its events in the same order."""
-Event: TypeAlias = tuple[str, int, int, bool]
+type Event = tuple[str, int, int, bool]
 """What happens, to which replica, by which other one, and a mark."""
 
 

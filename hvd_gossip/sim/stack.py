@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
 from operator import is_not
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ from hvd_gossip.utils.saved_state import check_same_tensors, decode_changes, enc
 
 __all__ = ["Rows", "Stack", "recurrent_module"]
 
-Rows: TypeAlias = slice | Tensor
+type Rows = slice | Tensor
 """Some of the replicas: a slice, whose tensors are views, or their indices."""
 
 

@@ -73,6 +73,6 @@ def is_complete(archive: Path) -> bool:
     try:
         with tarfile.open(archive) as opened:
             names = [member.name for member in opened if member.isfile()]
-    except (OSError, EOFError, tarfile.TarError):
+    except OSError, EOFError, tarfile.TarError:
         return False
     return all((archive.with_suffix("") / name).exists() for name in names)

@@ -45,7 +45,7 @@ def source_digests(task: Path) -> SourceDigests:
         digests.sources[name] = source
         try:
             tree = ast.parse(source)
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             digests[name] = digest(source)
             continue
         digests[name] = digest("\n".join(describe_nodes(tree)).encode())

@@ -7,14 +7,12 @@ import re
 from collections.abc import Callable, Collection
 from functools import wraps
 from itertools import chain
-from typing import NoReturn, ParamSpec, TypeVar
+from typing import NoReturn
 
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["MACHINE_WEIGHTS", "RANK_WEIGHTS", "FixedAttributes", "refuse_name", "refuses_keywords", "warn_of_variables"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 NAMES = {
     r"\w*associated_p|DistributedPushSumOptimizer": "use DistributedOptimizer(optimizer, algorithm='push_sum')",
@@ -97,7 +95,7 @@ def refuse_name(name: str) -> NoReturn:
     raise AttributeError(f"module 'hvd_gossip.torch' has no attribute {name!r}{advice}")
 
 
-def refuses_keywords(function: Callable[P, T]) -> Callable[P, T]:
+def refuses_keywords[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Let a function name the replacement in its TypeError for one of `KEYWORDS`."""
 
     @wraps(function)

@@ -7,7 +7,7 @@ unknown, for example which parameters have an optimizer state, or how many repli
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,7 +22,7 @@ __all__ = [
     "set_entry",
 ]
 
-Path: TypeAlias = tuple[Any, ...]
+type Path = tuple[Any, ...]
 """The keys and list indices that lead to an entry of a nested state dict."""
 
 

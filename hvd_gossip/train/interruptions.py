@@ -14,7 +14,6 @@ from contextlib import contextmanager, suppress
 from enum import IntEnum
 from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
@@ -39,8 +38,6 @@ __all__ = [
 EXIT_STATUS = STOPPED_STATUS
 OPEN_MPI_LAUNCHERS = ("prterun", "mpirun", "orterun", "mpiexec")
 VOTE_SECONDS = 1.0
-
-T = TypeVar("T")
 
 
 class Request(IntEnum):
@@ -210,7 +207,7 @@ class StopCheck:
         self._group = group
         self._wants_to_stop = wants_to_stop
 
-    def over(self, items: Iterable[T]) -> Iterator[T]:
+    def over[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items. The body of the loop must not wait for other processes.
 
         Raises:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from hvd_gossip.comm.runtime.world import World
 
@@ -51,7 +51,7 @@ class SingleProcess:
         """Do nothing: there is nobody to wait for."""
 
 
-ProcessGroup: TypeAlias = World | SingleProcess
+type ProcessGroup = World | SingleProcess
 
 
 def from_first(group: ProcessGroup, action: Callable[[], Any]) -> Any:

@@ -12,7 +12,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -44,7 +44,6 @@ __all__ = [
     "wait_for_all",
 ]
 
-T = TypeVar("T")
 
 cuda: Any = torch.cuda
 _own = threading.local()
@@ -137,7 +136,7 @@ def beside(places: Sequence[Mark]) -> Iterator[None]:
         yield
 
 
-def handed_over(function: Callable[..., T], tensors: Sequence[Tensor]) -> Callable[..., T]:
+def handed_over[T](function: Callable[..., T], tensors: Sequence[Tensor]) -> Callable[..., T]:
     """Return a function for another thread, which finds tensors as they are due now, and leaves no work under way."""
     if not (places := marks(tensors)):
         return function

@@ -76,7 +76,7 @@ def parameters_of(forward: Any) -> tuple[list[str], set[str], bool]:
     """Return `signature_of` for the `forward` of a class."""
     try:
         _, *parameters = inspect.signature(forward).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # TorchScript has no signature.
         return [], set(), True
     named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]

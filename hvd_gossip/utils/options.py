@@ -13,7 +13,7 @@ from functools import cache
 from numbers import Integral, Real
 from pathlib import Path
 from types import UnionType
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import yaml
 from jsonargparse import ArgumentError, ArgumentParser, Namespace, set_loader
@@ -24,7 +24,6 @@ from hvd_gossip.utils.yaml_files import TextLoader, parse_mapping, read_mapping
 
 __all__ = ["Parser", "flatten", "load_argument", "option_types", "parse_values", "plain", "to_dataclass"]
 
-Options = TypeVar("Options")
 Rename = Callable[[str], str]
 """A function that returns the dotted name of the option that a given one stands for."""
 MAX_ITEMS = 1_000
@@ -162,7 +161,7 @@ def plain(value: Any) -> Any:
     return next((own(value) for kind, own in kinds.items() if isinstance(value, kind)), value)
 
 
-def to_dataclass(kind: type[Options], values: Mapping[str, Any] | Any) -> Options:
+def to_dataclass[Options](kind: type[Options], values: Mapping[str, Any] | Any) -> Options:
     """Build a dataclass of plain values from the entries that are its fields; None stands for the default.
 
     Args:

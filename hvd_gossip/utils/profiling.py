@@ -6,12 +6,10 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 __all__ = ["is_profiling", "profile_range", "profiled"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 NO_RANGE = nullcontext()
 
 
@@ -29,7 +27,7 @@ def profile_range(name: str) -> AbstractContextManager[Any]:
     return sys.modules["torch.autograd.profiler"].record_function(f"hvd_gossip::{name}")
 
 
-def profiled(name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def profiled[**P, T](name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that shows each call of a function as the range `hvd_gossip::NAME` in a profile."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

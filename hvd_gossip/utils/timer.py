@@ -12,11 +12,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 __all__ = ["Blocked", "Reading", "Timer", "timer"]
-
-T = TypeVar("T")
 
 
 class Events(Protocol):
@@ -71,7 +69,7 @@ class Timer:
             self._is_blocked = is_blocked
         return was_blocked
 
-    def compute(self, function: Callable[..., T], *arguments: Any) -> T:
+    def compute[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function, and count its time as computation."""
         with Blocked(False):
             return function(*arguments)

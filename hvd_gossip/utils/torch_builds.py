@@ -11,13 +11,13 @@ __all__ = ["TESTED_TORCH", "missing_kernels"]
 
 Capability = tuple[int, int]
 
-TESTED_TORCH = "2.13"
+TESTED_TORCH = "2.16"
 WHEELS: dict[str, dict[str, tuple[str, ...]]] = {
     "x86_64": {
-        "cu130": ("sm_75", "sm_80", "sm_90", "sm_100", "sm_120"),
+        "cu132": ("sm_75", "sm_80", "sm_90", "sm_100", "sm_120"),
         "cu126": ("sm_50", "sm_60", "sm_70"),
     },
-    "aarch64": {"cu130": ("sm_80", "sm_90", "sm_100", "sm_110", "sm_120")},
+    "aarch64": {"cu132": ("sm_80", "sm_90", "sm_100", "sm_110", "sm_120")},
 }
 """Official builds of the tested version by CPU, each with the architectures for which we recommend it."""
 CUDA_ARCHITECTURE = re.compile(r"(?P<kind>sm|compute)_(?P<major>\d+)(?P<minor>\d)(?P<suffix>[af]?)")

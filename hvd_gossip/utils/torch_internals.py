@@ -6,7 +6,6 @@ which must not import PyTorch.
 
 from __future__ import annotations
 
-import ctypes
 import dis
 import functools
 import gc
@@ -23,7 +22,7 @@ from datetime import timedelta
 from itertools import repeat
 from operator import attrgetter
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -107,7 +106,6 @@ __all__ = [
     "wrap_gradient_function",
 ]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Patches, which docs/patches.rst lists
 
@@ -117,7 +115,7 @@ def patching(what: str, advice: str, package: str = "torch") -> Iterator[None]:
     """Warn and go on if a package has changed so much that the patch inside cannot be applied."""
     try:
         yield
-    except (AttributeError, ImportError, TypeError, ValueError):
+    except AttributeError, ImportError, TypeError, ValueError:
         version = getattr(sys.modules.get(package), "__version__", "")
         warn_user(
             f"hvd_gossip's patch for {what} does not fit {package} {version}. {advice}, or upgrade hvd_gossip.",
@@ -138,10 +136,7 @@ STORAGE_LOADER = ("torch.storage", "_load_from_bytes")
 
 def count_tensors(storage: torch.UntypedStorage) -> int:
     """Return how many tensors use a storage."""
-    if hasattr(torch._C, "_storage_Use_Count"):
-        return torch._C._storage_Use_Count(storage._cdata) - 1
-    # CPU builds of PyTorch 2.6 and 2.7 lack that function. Their reference count follows the pointer to the vtable.
-    return ctypes.c_uint32.from_address(storage._cdata + ctypes.sizeof(ctypes.c_void_p)).value - 1
+    return torch._C._storage_Use_Count(storage._cdata) - 1
 
 
 version_of: Callable[[Tensor], int] = attrgetter("_version")
@@ -194,12 +189,12 @@ def is_fsdp1_parameter(tensor: Tensor) -> bool:
 # Dynamo and torch.func. The functions of `torch.compiler` would import Dynamo, which takes seconds.
 
 
-def disable_dynamo(function: Function) -> Function:
+def disable_dynamo[Function: Callable[..., Any]](function: Function) -> Function:
     """Let compiled code call a function as it is, like `torch.compiler.disable`."""
     return torch._disable_dynamo(function)  # type: ignore[return-value]
 
 
-def mark_as_constant(function: Function) -> Function:
+def mark_as_constant[Function: Callable[..., Any]](function: Function) -> Function:
     """Let a function run once, during compilation, like `torch.compiler.assume_constant_result`."""
     vars(function)["_dynamo_marked_constant"] = True
     return function
@@ -361,7 +356,7 @@ def call_before_state_dict(optimizer: torch.optim.Optimizer, hook: Callable[[Any
         optimizer.register_state_dict_pre_hook(hook)
 
 
-def mark_step_as_wrapped(step: Function) -> Function:
+def mark_step_as_wrapped[Function: Callable[..., Any]](step: Function) -> Function:
     """Keep schedulers and `Optimizer` itself from wrapping a `step` method."""
     vars(step).update(_wrapped_by_lr_sched=True, hooked=True)
     return step
@@ -540,9 +535,8 @@ def save_from_lowest_rank() -> None:
         setattr(owner, name, wrapped)
 
     wrap(state_dict_saver, "_save_state_dict")
-    # This one saves in another process. PyTorch 2.6 does not have it.
-    if executor := getattr(state_dict_saver, "_ProcessBasedAsyncCheckpointExecutor", None):
-        wrap(executor, "execute_save")
+    # This one saves in another process.
+    wrap(state_dict_saver._ProcessBasedAsyncCheckpointExecutor, "execute_save")
 
 
 def is_saving_collectively() -> bool:
@@ -592,8 +586,8 @@ def called_method(frame: FrameType) -> str | None:
     done = [step for step in dis.get_instructions(frame.f_code) if step.offset <= frame.f_lasti]
     if not done or "CALL" not in done[-1].opname or done[-1].arg != 0:
         return None
-    loads = [step for step in done[:-1] if step.opname not in ("PRECALL", "PUSH_NULL")]
-    return loads[-1].argval if loads[-1].opname in ("LOAD_ATTR", "LOAD_METHOD") else None
+    loads = [step for step in done[:-1] if step.opname != "PUSH_NULL"]
+    return loads[-1].argval if loads[-1].opname == "LOAD_ATTR" else None
 
 
 def unfinished_collectives() -> list[tuple[str, str]]:

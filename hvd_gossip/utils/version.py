@@ -49,6 +49,7 @@ def git(*arguments: str) -> str:
     command = ["git", "--no-optional-locks", *arguments]
     try:
         output = subprocess.check_output(command, cwd=ROOT, env=environment, stderr=subprocess.DEVNULL, timeout=30)
-    except (OSError, subprocess.SubprocessError):
+    # setup.py runs this file before pip has refused an old Python.
+    except (OSError, subprocess.SubprocessError):  # fmt: skip
         return ""
     return os.fsdecode(output).strip()

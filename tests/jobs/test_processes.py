@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 import pytest
-import torch
 from harness import SCRIPTS, finish, start
 
 
@@ -46,7 +45,6 @@ def test_a_folder_for_temporary_files_that_takes_none_is_passed_over(run):
     assert run(0, "-c", program, TMPDIR="/proc").check().out == "/proc\n"
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo connects all pairs of ranks at once before PyTorch 2.8")
 def test_a_device_mesh_opens_no_connection_to_every_rank(run):
     (first, _), *others = json.loads(run(6, SCRIPTS / "counts_sockets.py").check().out)
     # One connection to the store on rank 0, and a listening socket for each of three groups.

@@ -181,7 +181,7 @@ def test_an_old_python_is_refused(setup, tmp_path):
     old.chmod(0o755)
     done = setup(HVD_GOSSIP_PYTHON=str(old), HVD_GOSSIP_HOROVOD="0")
     assert done.returncode != 0
-    assert "older than 3.10 or lacks the venv module" in done.stderr
+    assert "older than 3.14 or lacks the venv module" in done.stderr
 
 
 def test_a_base_that_is_no_environment_is_refused(setup, tmp_path):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 import pytest
-import torch
 from harness import SCRIPTS
 
 WHERE = {
@@ -86,7 +85,6 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
     assert "still call optimizer.step()" in lines[0]
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo has no flight recorder before PyTorch 2.8")
 @pytest.mark.parametrize("call", ["functional", "work"])
 def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run, call):
     job = run(2, SCRIPTS / "skips_a_step.py", call)

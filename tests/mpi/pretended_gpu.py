@@ -23,7 +23,7 @@ _lock = threading.RLock()
 class Event(NamedTuple):
     """A place in the work of a stream."""
 
-    stream: "Stream"
+    stream: Stream
     place: int
 
     def query(self):

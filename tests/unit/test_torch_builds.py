@@ -47,7 +47,7 @@ def test_the_gpus_that_run_the_code_of_an_architecture(architecture, expected):
     ("machine", "capability", "remedy"),
     [
         ("x86_64", (7, 0), "+cu126 --index-url https://download.pytorch.org/whl/cu126`"),
-        ("x86_64", (12, 0), "+cu130 --index-url https://download.pytorch.org/whl/cu130`"),
+        ("x86_64", (12, 0), "+cu132 --index-url https://download.pytorch.org/whl/cu132`"),
         ("x86_64", (3, 7), "TORCH_CUDA_ARCH_LIST=3.7"),
         ("ppc64le", (7, 0), "TORCH_CUDA_ARCH_LIST=7.0"),
     ],

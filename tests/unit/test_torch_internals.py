@@ -58,10 +58,7 @@ def mesh():
     dist.destroy_process_group()
 
 
-@pytest.mark.parametrize("is_old_cpu_build", [False, True])
-def test_count_tensors(monkeypatch, is_old_cpu_build):
-    if is_old_cpu_build:
-        monkeypatch.delattr(torch._C, "_storage_Use_Count", raising=False)
+def test_count_tensors():
     tensor = torch.zeros(4)
     storage = tensor.untyped_storage()
     assert internals.count_tensors(storage) == 1
@@ -453,7 +450,6 @@ def test_called_method():
     assert methods == [None, "time", None, "item"]
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo has no flight recorder before PyTorch 2.8")
 @pytest.mark.parametrize(
     ("change", "is_found"),
     [({}, True), ({"retired": True}, False), ({"thread_id": "1"}, False), ({"process_group": ["", ""]}, False)],

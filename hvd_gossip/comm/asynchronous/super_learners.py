@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -31,8 +31,6 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.writes import WriteDetector
 
 __all__ = ["SuperLearnerMixer"]
-
-T = TypeVar("T")
 
 
 class SuperLearnerMixer(RankMixer):
@@ -62,7 +60,7 @@ class SuperLearnerMixer(RankMixer):
         self.traffic = self._learner.traffic if self._learner else Traffic()
         self._writes = WriteDetector()
 
-    def _in_group(self, operation: Callable[[World], T]) -> T | None:
+    def _in_group[T](self, operation: Callable[[World], T]) -> T | None:
         """Return the result of an operation of the group, or None when it has lost a rank."""
         if self._group is None:
             return None

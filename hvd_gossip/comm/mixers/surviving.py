@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -17,8 +17,6 @@ from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["SurvivingMixer"]
-
-T = TypeVar("T")
 
 
 class SurvivingWork(Work):
@@ -59,7 +57,7 @@ class SurvivingMixer(DelegatingMixer, RankMixer):
         self._recovery = recovery
         self.is_alone = False
 
-    def exchange(self, operation: Callable[..., T], *arguments: Any) -> T | None:
+    def exchange[T](self, operation: Callable[..., T], *arguments: Any) -> T | None:
         """Return the result of a call that needs other ranks, or None where it is left out or fails."""
         return None if self.is_alone else self._recovery.exchange(partial(operation, *arguments))
 

@@ -10,7 +10,7 @@ import hashlib
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -21,7 +21,6 @@ from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
-T = TypeVar("T")
 
 __all__ = ["CollectiveChecks", "collective_error", "digest", "merge_errors", "raise_collectively", "run"]
 
@@ -106,7 +105,7 @@ class CollectiveChecks:
         self.wait(start_allreduce(self.comm, totals, MPI.SUM).Test, purpose)
         return totals.tolist()
 
-    def attempt(self, operation: Callable[[], T]) -> T:
+    def attempt[T](self, operation: Callable[[], T]) -> T:
         """Return the result of an operation of all ranks."""
         return operation()
 

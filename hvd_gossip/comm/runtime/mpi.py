@@ -194,7 +194,7 @@ def _abort_by_signal(status: int) -> list[Callable[[], object]]:
     try:
         pmix = ctypes.CDLL(PMIX_LIBRARY, os.RTLD_NOLOAD)
         create_info, load_info = pmix.PMIx_Info_create, pmix.PMIx_Info_load
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return []
     create_info.restype = ctypes.c_void_p
     zero, one = ctypes.c_size_t(0), ctypes.c_size_t(1)

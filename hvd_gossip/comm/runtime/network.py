@@ -29,5 +29,5 @@ def is_fork_safe() -> bool:
     try:
         # 0 means that neither the kernel nor the library protects the memory of the parent process.
         return bool(ctypes.CDLL("libibverbs.so.1").ibv_is_fork_initialized())
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False

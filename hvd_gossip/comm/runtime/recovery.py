@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from hvd_gossip.comm.runtime import mpi as MPI, shutdown, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
@@ -31,7 +31,6 @@ __all__ = ["ON_FAILURE", "Loss", "Recovery"]
 
 logger = get_logger(__name__)
 
-T = TypeVar("T")
 ON_FAILURE = ("abort", "continue", "replace")
 """What the other ranks do when one dies: end too, go on without it, or also start another one in its place later."""
 TO_REST = StallContext(lambda rank: "its background exchanges to finish")
@@ -99,7 +98,7 @@ class Recovery:
         dead = {rank for loss in self.losses for rank in loss.ranks}
         return dead.union(self.numbers[rank] for rank in failed_ranks(self._world.comm))
 
-    def attempt(self, operation: Callable[[], T]) -> T:
+    def attempt[T](self, operation: Callable[[], T]) -> T:
         """Return the result of an operation of all ranks; if one dies, those that are left repeat it as a whole."""
         if self._is_nested:
             return operation()
@@ -118,14 +117,14 @@ class Recovery:
                 return result
             self._recover()
 
-    def exchange(self, operation: Callable[[], T]) -> T | None:
+    def exchange[T](self, operation: Callable[[], T]) -> T | None:
         """Return the result of an exchange with neighbors; from the death of a rank to `repair`, None without one."""
         if not self._has_failed and self._world.comm.Is_revoked():
             self._has_failed = True
             self._world.revoke()
         return None if self._has_failed else self.complete(operation)
 
-    def complete(self, operation: Callable[[], T]) -> T | None:
+    def complete[T](self, operation: Callable[[], T]) -> T | None:
         """Return the result of an exchange that may be under way already, or None if a death lets it fail."""
         was_nested, self._is_nested = self._is_nested, True
         try:

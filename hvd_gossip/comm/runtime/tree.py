@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 
@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
 __all__ = ["children_of", "decide", "neighbors_of", "parents_of", "ready_neighbors", "reduce"]
 
-T = TypeVar("T")
 GATHER_TAG = NOTICE_TAG - 2
 REDUCE_TAG = NOTICE_TAG - 3
 
@@ -49,7 +48,7 @@ def ready_neighbors(neighbors: Sequence[int], heard: Collection[int]) -> list[in
     return [neighbor for neighbor in neighbors if all(other in heard for other in neighbors if other != neighbor)]
 
 
-def decide(comm: Intracomm, value: Any, choose: Callable[[list[Any]], T]) -> T:
+def decide[T](comm: Intracomm, value: Any, choose: Callable[[list[Any]], T]) -> T:
     """Return on all ranks what rank 0 computes from their values. All ranks must be known to call this now.
 
     After an allgather, each of the n ranks would have to read all n values.
@@ -64,7 +63,7 @@ def decide(comm: Intracomm, value: Any, choose: Callable[[list[Any]], T]) -> T:
     return comm.bcast(None if rank else choose([values[other] for other in range(size)]))
 
 
-def reduce(comm: Intracomm, value: T, combine: Callable[[T, T], T]) -> T | None:
+def reduce[T](comm: Intracomm, value: T, combine: Callable[[T, T], T]) -> T | None:
     """Return on rank 0 the values of all ranks, combined in their order. No rank holds more than two at a time.
 
     The `reduce` of mpi4py uses a communicator of its own, which the death of a rank would not revoke.

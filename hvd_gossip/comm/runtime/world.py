@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, shutdown, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error
@@ -25,7 +25,6 @@ from hvd_gossip.utils import spec_string
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-T = TypeVar("T")
 
 __all__ = [
     "Resources",
@@ -127,7 +126,7 @@ class World(CollectiveChecks):
                 "DistributedOptimizer again."
             )
 
-    def attempt(self, operation: Callable[[], T]) -> T:
+    def attempt[T](self, operation: Callable[[], T]) -> T:
         """Return the result of an operation of all ranks; if one dies, those that are left may repeat it."""
         self.check_in_use()
         return operation() if self.recovery is None else self.recovery.attempt(operation)

@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
@@ -60,7 +60,7 @@ class Edges(NamedTuple):
         return partial(MPI.Request.Testall, requests)
 
 
-Neighbors: TypeAlias = "Distgraphcomm | Edges"
+type Neighbors = Distgraphcomm | Edges
 
 
 def memory_of(vector: Tensor) -> Any:

@@ -47,7 +47,7 @@ def query_cuda_support() -> bool:
     try:
         # The module of mpi4py is linked to the library, whose functions are found through it.
         query = ctypes.CDLL(MPI.load().__file__).MPIX_Query_cuda_support
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     return bool(query())
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -18,7 +18,7 @@ from hvd_gossip.utils.torch_internals import create_nccl, register_backend
 
 __all__ = ["Members", "Subgroups", "connect_nccl"]
 
-Members: TypeAlias = tuple[int, ...]
+type Members = tuple[int, ...]
 """The ranks of a group, in the order of their places."""
 
 

@@ -26,7 +26,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -62,7 +62,6 @@ __all__ = [
     "wait_for",
 ]
 
-T = TypeVar("T")
 Messages = Sequence[tuple[int, Tensor]]
 """Contiguous vectors, each with the rank at the other end."""
 
@@ -108,10 +107,10 @@ def missing_support(backend: str) -> str | None:
         return "torch sees no CUDA device"
     if not dist.is_available() or not (dist.is_nccl_available() if backend == "nccl" else dist.is_gloo_available()):
         return "this torch is built without it"
-    return None if hasattr(dist.HashStore, "list_keys") else f"it needs a newer torch than {torch.__version__}"
+    return None
 
 
-def rendezvous(world: World, connect: Callable[[Any], T]) -> T:
+def rendezvous[T](world: World, connect: Callable[[Any], T]) -> T:
     """Return `connect(store)` of a store that all ranks share meanwhile, without a port or a file.
 
     The function may never return, so it runs in a thread that can be left behind. It has a store in memory, whose new

@@ -225,7 +225,7 @@ def _numbers(line: Line, cells: list[str]) -> tuple[float, float, float | None]:
                 raise ValueError("a column between the ranks and the attributes")
             weight, _ = _attributes(line.attributes)
         return to_number(source), to_number(destination), to_number(weight) if weight else None
-    except (ValueError, SyntaxError, RecursionError, MemoryError):  # the last two are how Python refuses deep nesting
+    except ValueError, SyntaxError, RecursionError, MemoryError:  # the last two are how Python refuses deep nesting
         raise line.error(f"{EXPECTED} as numbers; put # before other text") from None
 
 

@@ -229,7 +229,7 @@ def _parse_shape(name: str, shape: str | int | tuple[int, ...], n: int) -> tuple
             check_integer("length", int(part) if isinstance(part, str) else part, graph=name)
             for part in parts  # type: ignore[union-attr]
         )
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         lengths = ()
     if not lengths:
         raise ValueError(f"graph {name!r}: got shape = {shape!r}, expected lengths of at least 1, for example 4x6")

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 import numpy as np
 
 __all__ = ["Cliques", "Nodes", "cliques_of_edges", "cliques_of_labels"]
 
-Nodes: TypeAlias = tuple[int, ...]
+type Nodes = tuple[int, ...]
 """The node of each replica, or nothing if each replica counts as a node."""
 
 

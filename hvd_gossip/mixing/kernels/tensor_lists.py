@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import compress
 from operator import attrgetter, is_
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -44,7 +44,7 @@ CACHE_SIZE = 128
 ABSENT = torch.empty(0, dtype=torch.bool, device="cpu")
 """Stands in for None. Its address is zero, and no parameter has its dtype."""
 
-Mask: TypeAlias = np.ndarray
+type Mask = np.ndarray
 """A boolean for each tensor of a list."""
 
 

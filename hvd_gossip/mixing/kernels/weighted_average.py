@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from itertools import accumulate
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -20,8 +19,6 @@ from hvd_gossip.mixing.kernels.updates import lerp, subtract
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
 
 __all__ = ["MatrixAverage", "WeightedAverage", "WeightedMean", "matrix_average", "rounded", "weighted_average"]
-
-T = TypeVar("T")
 
 
 def weighted_average(row: Row, compression: torch.dtype | None = None) -> WeightedAverage:
@@ -137,7 +134,7 @@ class WeightedMean:
         else:
             self._compute_by_torch(out, terms)
 
-    def select(self, terms: Sequence[T]) -> Sequence[T]:
+    def select[T](self, terms: Sequence[T]) -> Sequence[T]:
         """Return the terms that have a weight."""
         return terms if len(self._kept) == len(terms) else [terms[index] for index in self._kept]
 

@@ -73,7 +73,7 @@ def parse_factor(name: str, value: Any) -> float:
     """
     try:
         factor = math.nan if isinstance(value, str | bytes) else float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         factor = math.nan
     if math.isnan(factor):
         raise ValueError(f"{name} must be a number, but got {value!r}.")

@@ -97,7 +97,7 @@ def read_line(filename: str, number: int) -> tuple[str, list[Loop]]:
     try:
         tree = ast.parse("".join(source))
         line = source[number - 1].strip()
-    except (SyntaxError, IndexError):
+    except SyntaxError, IndexError:
         return str(number), []
     loops = []
     for node in ast.walk(tree):

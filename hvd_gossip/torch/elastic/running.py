@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError
 from hvd_gossip.comm.runtime import world
@@ -22,13 +22,12 @@ from hvd_gossip.utils.signals import handling
 
 __all__ = ["run"]
 
-Result = TypeVar("Result")
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 
 _script = Script()
 
 
-def run(func: Callable[..., Result]) -> Callable[..., Result]:
+def run[Result](func: Callable[..., Result]) -> Callable[..., Result]:
     """Decorate a training function, so that it continues from the last commit when ranks come or go.
 
     The state is synchronized before the function is called. Under `hvd-gossip launch` with the elastic options, a
@@ -78,7 +77,7 @@ def run(func: Callable[..., Result]) -> Callable[..., Result]:
     return wrapper
 
 
-def train(state: State, function: Callable[[], Result], keeper: Keeper | None) -> Result:
+def train[Result](state: State, function: Callable[[], Result], keeper: Keeper | None) -> Result:
     tracking = state._tracking
     prepare = keeper.resume if keeper else state.sync
     while True:

@@ -7,7 +7,7 @@ import ctypes
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,7 +25,7 @@ NUMBERS: dict[torch.dtype, type[ctypes.c_float | ctypes.c_double]] = {
     torch.float32: ctypes.c_float,
     torch.float64: ctypes.c_double,
 }
-Number: TypeAlias = complex | HostCopy
+type Number = complex | HostCopy
 """A value of a tensor; that of a GPU may still be on its way to main memory."""
 
 

@@ -51,7 +51,7 @@ def parse_weight(name: str, value: Any) -> float:
     """
     try:
         number = math.nan if isinstance(value, str | bytes | bool) else float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         number = math.nan
     if not math.isfinite(number):
         raise ValueError(f"{name} must be a finite number, but got {value!r}.")

@@ -46,7 +46,7 @@ def read_score(path: Path) -> dict[str, Any]:
         record = json.loads(path.with_suffix(".json").read_bytes())
         # A model that could not be evaluated has only its epoch.
         return record if record.keys() == {"epoch"} or record["metric"] in record else {}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return {}
 
 

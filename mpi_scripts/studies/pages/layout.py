@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import scipy.stats
@@ -14,7 +14,6 @@ from hvd_gossip.dbench.statistics import CONFIDENCE, Interval
 from hvd_gossip.utils import plotting
 from mpi_scripts.studies.results import Row, number
 
-Key = TypeVar("Key")
 Table = list[list[str]]
 """The first row is the header."""
 Cells = dict[tuple[str, int], list[Row]]
@@ -33,7 +32,7 @@ def accuracies(rows: list[Row]) -> list[float]:
     return [number(row, "accuracy", 0.0) for row in rows]
 
 
-def paired(pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:
+def paired[Key](pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:
     """Return the differences of one table, which Holm's method corrects together; values are in the order of seeds."""
     tests = {key: scipy.stats.ttest_rel(one, other) for key, (one, other) in pairs.items()}
     # Without any spread between the seeds, there is nothing to measure chance by.

@@ -17,14 +17,15 @@ from hvd_gossip.utils.signals import STOP_SIGNALS
 __all__ = ["Supervisor"]
 
 PR_SET_PDEATHSIG = 1
+INTERRUPTS: dict[int, str] = {signal.SIGINT: "Ctrl-C", signal.SIGTERM: "SIGTERM"}
 
 
 class Supervisor:
     """Runs one command after the other, and passes on the signals that this process gets.
 
     Args:
-        hides_interrupts: Whether the command gets SIGUSR1 in place of Ctrl-C, and SIGTERM in place of a second one.
-            On Ctrl-C, Open MPI's launcher would kill the ranks before they have saved.
+        hides_interrupts: Whether the command gets SIGUSR1 in place of Ctrl-C or SIGTERM, and SIGTERM in place of a
+            second one. On either, Open MPI's launcher would kill the ranks before they have saved.
 
     Attributes:
         signal: The last signal, or None.
@@ -41,13 +42,14 @@ class Supervisor:
     def _hand_on(self, number: int, frame: FrameType | None) -> None:
         is_repeated = self.signal == number
         self.signal = number
-        if number == signal.SIGINT:
-            if not self._hides_interrupts:
-                # A terminal has sent it to the launcher too.
-                return
+        if self._hides_interrupts and number in INTERRUPTS:
             if not is_repeated:
-                os.write(2, b"hvd-gossip: stopping the ranks; Ctrl-C again quits without saving.\n")
+                message = f"hvd-gossip: stopping the ranks; {INTERRUPTS[number]} again quits without saving.\n"
+                os.write(2, message.encode())
             number = signal.SIGTERM if is_repeated else signal.SIGUSR1
+        elif number == signal.SIGINT:
+            # A terminal has sent it to the launcher too.
+            return
         if self._process:
             self._process.send_signal(number)
         else:

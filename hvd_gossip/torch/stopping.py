@@ -13,7 +13,7 @@ from hvd_gossip.torch.collective_ops.allreduce import allreduce_async
 from hvd_gossip.torch.collective_ops.reduce_op import Max
 from hvd_gossip.torch.collective_ops.submission import synchronize
 from hvd_gossip.torch.engine.registry import has_own_pace
-from hvd_gossip.utils.signals import StopSignal, VoteSchedule
+from hvd_gossip.utils.signals import StopSignal, VoteSchedule, handle_pending, shielding_children
 
 __all__ = ["should_stop"]
 
@@ -23,9 +23,9 @@ _votes: dict[world.World, StopVotes] = {}
 def should_stop() -> bool:
     """Return whether SIGUSR1, SIGTERM or Ctrl-C has asked any rank to stop. Call it on all ranks after each step.
 
-    The first call waits for all ranks, and installs the signal handlers. Make it right after `init`, so that forked
-    data loader workers survive SIGUSR1 too. Later, the ranks vote in the background about once a second. All of them
-    get True in the same step, within two votes of the signal, and in every call after that.
+    The first call waits for all ranks, and installs the signal handlers. Make it right after `init`, so that the
+    workers of data loaders survive SIGUSR1 too. Later, the ranks vote in the background about once a second. All of
+    them get True in the same step, within two votes of the signal, and in every call after that.
 
     With uneven shards or an asynchronous algorithm, ranks have no common last step. Leave the loop on True, call
     `join`, and call this function again: the first call after `join` returns the same value on all ranks.
@@ -46,6 +46,7 @@ def should_stop() -> bool:
     if ranks not in _votes:
         cleanups = ExitStack()
         _votes[ranks] = StopVotes(cleanups.enter_context(StopSignal()))
+        cleanups.enter_context(shielding_children())
         cleanups.callback(_votes.pop, ranks)
         ranks.register_cleanup(cleanups.close)
     return _votes[ranks].after_step()
@@ -88,6 +89,7 @@ class StopVotes:
         return self._pending is not None and has_own_pace() and not self._pending.done()
 
     def _start(self) -> None:
+        handle_pending()
         ballot = torch.tensor([self._signal.received is not None, self._schedule.milliseconds()], device="cpu")
         self._pending = allreduce_async(ballot, name="should_stop", op=Max)
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import Any
 
-__all__ = ["STOP_SIGNALS", "StopSignal", "VoteSchedule", "handling"]
+__all__ = ["STOP_SIGNALS", "StopSignal", "VoteSchedule", "handle_pending", "handling", "shielding_children"]
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 """What schedulers send before they end or preempt a job, and Ctrl-C."""
@@ -101,6 +101,26 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[..., None]) ->
                 signal.signal(number, previous)
         if signal.SIGTERM in earlier:
             _replaced.remove((handler, earlier[signal.SIGTERM]))
+
+
+@contextmanager
+def shielding_children() -> Iterator[None]:
+    """Keep SIGUSR1 from the processes that this thread starts inside. Call `handle_pending` to receive it here.
+
+    Launchers signal a rank's whole process group, but the rank needs the workers of its data loaders until it has
+    saved. A spawned process inherits blocked signals, but no handlers.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+
+
+def handle_pending() -> None:
+    """Run the handler of a signal that `shielding_children` holds back."""
+    mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _block() -> None:

@@ -6,6 +6,7 @@ import importlib.util
 import os
 import shutil
 import signal
+import sys
 import time
 
 import pytest
@@ -92,6 +93,25 @@ def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
         os.kill(pid, number)
     job = finish(process)
     assert job.status == 75, job.text
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_script_with_workers_saves_on_sigterm_to_launch_and_resumes_exactly(run, tmp_path, method):
+    script = SCRIPTS / "stoppable_loader.py"
+    whole, stopped = tmp_path / "whole", tmp_path / "stopped"
+    whole.mkdir()
+    stopped.mkdir()
+    run(2, script, whole, "none", -1).check()
+    process = start(0, "hvd-gossip", "launch", "-n", "2", sys.executable, script, stopped, method, "5")
+    while not (stopped / "waiting").exists():
+        assert process.poll() is None
+        time.sleep(0.02)
+    process.send_signal(signal.SIGTERM)
+    job = finish(process)
+    assert job.status == 75, job.text
+    run(2, script, stopped, "none", -1).check()
+    torch.testing.assert_close(torch.load(stopped / "final.pt"), torch.load(whole / "final.pt"), rtol=0, atol=0)
 
 
 def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp_path):

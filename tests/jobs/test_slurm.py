@@ -197,6 +197,31 @@ def test_a_signal_to_the_script_reaches_all_ranks(cluster, submit, finish, tmp_p
     assert finish(number).status == 75
 
 
+def test_sigterm_to_the_script_lets_the_ranks_save_and_ends_the_job(cluster, submit, finish, tmp_path):
+    layout = ("--nodes=1", "--ntasks-per-node=1")
+    number = submit(*layout, f"{LAUNCHERS}/slurm_mpirun.sh", "python", str(SCRIPTS / "waits_for_a_signal.py"))
+    log = tmp_path / f"{number}.log"
+    slurm.wait_for(lambda: log.exists() and "ready" in log.read_text().splitlines(), "no ranks", LIMIT)
+    slurm.output(cluster, "scancel", "--batch", "--signal=TERM", number)
+    job = finish(number)
+    assert (job.status, "will resume" in job.out) == (75, False)
+
+
+def test_the_last_task_of_an_array_requeues_only_itself(cluster, submit, tmp_path):
+    waits = f"trap 'exit 75' USR1; touch {tmp_path}/$SLURM_ARRAY_TASK_ID; while :; do sleep 0.1; done"
+    layout = ("--array=1-2", "--nodes=1", "--ntasks-per-node=1")
+    number = submit(*layout, f"{LAUNCHERS}/slurm_srun.sh", "bash", "-c", waits)
+    slurm.wait_for(lambda: (tmp_path / "1").exists() and (tmp_path / "2").exists(), "no ranks", LIMIT)
+    slurm.output(cluster, "scancel", "--batch", "--signal=USR1", f"{number}_2")
+
+    def is_restarted(task):
+        return " Restarts=0 " not in slurm.output(cluster, "scontrol", "-o", "show", "job", f"{number}_{task}")
+
+    slurm.wait_for(lambda: is_restarted(2), "the task is not requeued", LIMIT)
+    assert not is_restarted(1)
+    slurm.output(cluster, "scancel", number)
+
+
 @pytest.fixture(scope="module")
 def undisturbed(srun, gossip_train, tmp_path_factory) -> Path:
     """The folder of a run that nobody interrupts."""

@@ -84,7 +84,9 @@ start_ranks() {
   pid=$!
   local last_signal=
   # shellcheck disable=SC2064
-  for name in USR1 USR2 TERM; do trap "last_signal=$name; kill -$name $pid" "$name"; done
+  for name in USR1 USR2; do trap "last_signal=$name; kill -$name $pid" "$name"; done
+  # On SIGTERM a launcher would kill the ranks before they have saved, so only a second one is passed on.
+  trap 'if [ "$last_signal" = TERM ]; then kill -TERM $pid; else kill -USR1 $pid; fi; last_signal=TERM' TERM
   # A terminal sends an interrupt to the launcher too.
   trap : INT
   # A signal interrupts wait, which returns the status of the launcher once that has ended.
@@ -99,10 +101,12 @@ start_ranks() {
 
 # Let Slurm start this job again: its ranks have saved their state after a signal, and go on from there.
 requeue_job() {
-  local count=${SLURM_RESTART_COUNT:-0}
+  local count=${SLURM_RESTART_COUNT:-0} job=${SLURM_JOB_ID:-}
+  # The last task of an array has the number of the whole array.
+  [ -z "${SLURM_ARRAY_TASK_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
   if [ "$count" -lt "${requeues:-0}" ]; then
     echo "$(date '+%F %T') the job will resume after restart $((count + 1)) of at most $requeues"
     # Slurm then ends this script. Where the job may not start again, it says why.
-    scontrol requeue "$SLURM_JOB_ID" || true
+    scontrol requeue "$job" || true
   fi
 }

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError
@@ -18,7 +18,7 @@ from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.keeper import Keeper, Script
 from hvd_gossip.torch.elastic.places import find_place
 from hvd_gossip.torch.elastic.state import HostsUpdatedInterrupt, State, count_deaths
-from hvd_gossip.utils.signals import handling
+from hvd_gossip.utils.signals import handling, shielding_children
 
 __all__ = ["run"]
 
@@ -133,5 +133,6 @@ def noting_preemption(state: State) -> Iterator[None]:
 
     is_possible = link.folder() is not None and threading.current_thread() is threading.main_thread()
     numbers = [number for number in PREEMPTION_SIGNALS if is_possible and signal.getsignal(number) == signal.SIG_DFL]
-    with handling(numbers, note):
+    shield = shielding_children() if signal.SIGUSR1 in numbers else nullcontext()
+    with handling(numbers, note), shield:
         yield

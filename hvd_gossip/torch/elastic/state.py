@@ -27,6 +27,7 @@ from hvd_gossip.torch.elastic.handlers import (
 )
 from hvd_gossip.torch.elastic.snapshots import Snapshots, load_object
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.utils.signals import handle_pending
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
@@ -90,6 +91,7 @@ class Tracking:
         Raises:
             HorovodInternalError: a rank has died, so the steps since the last commit lack its samples.
         """
+        handle_pending()
         must_leave = self.deaths is not None and (self.is_preempted or link.is_asked_to_leave())
         needs_sync = must_leave or any(update != HOSTS_REMOVED for update in self.updates)
         own = torch.tensor([must_leave or bool(self.updates), needs_sync, self.number], device="cpu")

@@ -6,17 +6,18 @@ import argparse
 import dataclasses
 import difflib
 import json
+import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from numbers import Integral, Real
 from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import yaml
-from jsonargparse import ArgumentError, ArgumentParser, Namespace, set_loader
+from jsonargparse import ArgumentError, ArgumentParser, Namespace, set_dumper, set_loader
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
 from hvd_gossip.utils import limits
@@ -41,6 +42,7 @@ EXPECTED: dict[Any, str] = {
     **{kind: f"an integer from {lowest} to {highest:,}" for kind, (lowest, highest) in limits.RANGES.items()},
 }
 """The types of single values in words."""
+YAML_WORDS = {**yaml.SafeLoader.bool_values, ".inf": math.inf}
 SYNONYMS = {"learning_rate": "lr.base", "topology": "graph"}
 """What options are called in other libraries."""
 
@@ -53,7 +55,13 @@ def load_argument(text: str) -> Any:
     return text
 
 
-set_loader("hvd_gossip", load_argument)
+def load_value(text: str) -> Any:
+    """Like `load_argument`, but with YAML's words for values. jsonargparse keeps the text for a string."""
+    return YAML_WORDS.get(text.lower(), load_argument(text))
+
+
+set_loader("hvd_gossip", load_value)
+set_dumper("hvd_gossip", partial(yaml.safe_dump, sort_keys=False, allow_unicode=True))
 
 
 class Parser(ArgumentParser):
@@ -81,7 +89,7 @@ class Parser(ArgumentParser):
     def add_dataclass(self, kind: type) -> None:
         """Add the fields of a dataclass that are no options yet."""
         types = option_types(kind)
-        self.add_class_arguments(kind, None, skip=types.keys() & self.types.keys())
+        self.add_class_arguments(kind, None, skip={*(types.keys() & self.types.keys())})
         self.types = types | self.types
 
     def parse_args(self, *arguments: Any, **settings: Any) -> Any:
@@ -97,6 +105,9 @@ class Parser(ArgumentParser):
         self.given.append((action.dest, " ".join(words)))
         if action.dest in self.types and words:
             check_length(action.dest, load_argument(words[0]), MAX_ITEMS)
+            if takes_numbers(self.types[action.dest]):
+                # jsonargparse refuses leading zeros, which `seq -w` writes.
+                words = [re.sub(r"(?<![\w.])0+(?=\d)", "", word) for word in words]
         elif any(name.startswith(f"{action.dest}.") for name in self.types):
             # jsonargparse would take the file in `--lr FILE` for the name of a class.
             values = self.read_options(words[0], action.dest)
@@ -300,6 +311,14 @@ def not_an_option(group: str, value: Any, members: list[str]) -> str:
 def first_type(hint: Any) -> Any:
     """Return a type, or the first one of a union."""
     return get_args(hint)[0] if get_origin(hint) in (Union, UnionType) else hint
+
+
+def takes_numbers(hint: Any) -> bool:
+    """Return whether an option is a number or a list of them."""
+    kind = first_type(hint)
+    if get_origin(kind) is list:
+        return takes_numbers(get_args(kind)[0])
+    return isinstance(kind, type) and issubclass(kind, int | float)
 
 
 def describe_type(hint: Any) -> str:

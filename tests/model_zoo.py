@@ -191,7 +191,8 @@ class Scripted(nn.Module):
         super().__init__()
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            self.inner = torch.jit.script(nn.BatchNorm1d(WIDTH))
+            # PyTorch 2.16 has no public name for it, but the earlier versions that we support have.
+            self.inner = torch.jit._script.script(nn.BatchNorm1d(WIDTH))
 
     def forward(self, x):
         return self.inner(x)

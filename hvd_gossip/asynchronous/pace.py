@@ -52,7 +52,7 @@ class Pace:
         """Add a step of one learner."""
         self.steps[rank] += 1
         self.staleness_sum[rank] += staleness
-        self.staleness_max[rank] = max(self.staleness_max[rank], staleness)
+        self.staleness_max[rank] = max(int(self.staleness_max[rank]), staleness)
         self.staleness_classes[rank, min(int(staleness).bit_length(), MAX_BITS - 1)] += 1
 
     def record(self) -> dict[str, list[Any]]:

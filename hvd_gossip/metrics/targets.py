@@ -17,7 +17,7 @@ def first_reached(times: ArrayLike, values: ArrayLike, target: float, higher_is_
         >>> first_reached([1.0, 3.0], [0.5, 1.0], 0.75), first_reached([1.0, 3.0], [9.0, 8.0], 7, False)
         (2.0, nan)
     """
-    t, v = (np.asarray(numbers, float)[np.isfinite(values)] for numbers in (times, values))
+    t, v = (np.asarray(numbers, float)[np.isfinite(np.asarray(values, float))] for numbers in (times, values))
     reached = np.flatnonzero(v >= target if higher_is_better else v <= target)
     if not len(reached):
         return math.nan

@@ -36,6 +36,7 @@ ROOMS = ("graphs", "models", "sim", "tasks", "cli.parsers")
 WHOLE_PACKAGE = ("hvd_gossip.torch", "hvd_gossip.cli.main", "hvd_gossip.train.run", "hvd_gossip.train.backends.mpi")
 WATCHES_IMPORTS = re.compile(r"HVD_GOSSIP_\w+_SECONDS|sys\.modules|import_module|__import__|import horovod")
 FORWARDED = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM, signal.SIGPWR)
+SYS_PIDFD_OPEN = 434
 NAMESPACES = {"mnt": 0x20000, "uts": 0x4000000, "ipc": 0x8000000, "pid": 0x20000000, "net": 0x40000000}
 """What tests give to nodes of their own, and Linux's numbers for it."""
 
@@ -105,6 +106,16 @@ def start(connection: socket.socket) -> list[str]:
     return arguments
 
 
+def open_process(pid: int) -> int:
+    """Do what `os.pidfd_open` does, which conda's builds of Python lack."""
+    import ctypes
+
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "the process cannot be opened")
+    return descriptor
+
+
 def join_namespaces(connection: socket.socket) -> None:
     """Let this process, and its children, be on the node of the process that requested them."""
     import ctypes
@@ -113,13 +124,13 @@ def join_namespaces(connection: socket.socket) -> None:
     identity = lambda pid, name: os.stat(f"/proc/{pid}/ns/{name}").st_ino  # noqa: E731, PTH116
     kinds = sum(kind for name, kind in NAMESPACES.items() if identity(requester, name) != identity("self", name))
     libc = ctypes.CDLL(None, use_errno=True)
-    if kinds and libc.setns(os.pidfd_open(requester), kinds):
+    if kinds and libc.setns(open_process(requester), kinds):
         raise OSError(ctypes.get_errno(), "the namespaces of the process cannot be joined")
 
 
 def watch(connection: socket.socket, pid: int) -> None:
     """Hand signals on to a process and report its exit status; kill it when the one that requested it is gone."""
-    ended = os.pidfd_open(pid)
+    ended = open_process(pid)
     while ended not in select.select([connection, ended], [], [])[0] and (signals := connection.recv(16)):
         for number in signals:
             os.kill(pid, number)

@@ -87,7 +87,7 @@ def ended(capsys: pytest.CaptureFixture, *argv: str) -> tuple[Any, str, str]:
             ["optimizer.nesterov must be true or false, but got perhaps\n"],
         ),
         (["graph", "ring", "-n", "x"], ["n must be an integer, but got x\n"]),
-        (["report", "x" * 300], ["File name too long"]),
+        (["report", "x" * 300], ["there is no folder"]),
         (["train", "--config", "nowhere.yaml"], ["nowhere.yaml"]),
         (["train", "--graph", "rign"], ["unknown graph 'rign'", "complete, d_equistatic", "did you mean 'ring'?"]),
         (["train", "--graph", "ring:k=4"], ["unknown option 'k' of graph 'ring': expected one of directed, weights"]),

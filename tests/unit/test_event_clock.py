@@ -351,7 +351,7 @@ def test_a_resumed_epoch_is_the_same(algorithm, data):
     second.load_state_dict(torch.load(file, weights_only=True))
     for replicas in (first, second):
         train_epoch(replicas, 1, steps=8)
-    assert first.mean_losses() == second.mean_losses()
+    torch.testing.assert_close(first.losses(), second.losses(), rtol=0, atol=0, equal_nan=True)
     assert first.details() == second.details()
     assert first.sim.stack.buffers[0].equal(second.sim.stack.buffers[0])
 
@@ -369,12 +369,13 @@ def test_fast_replicas_take_more_of_a_shared_order():
     """Every sample once an epoch, whoever takes it."""
     replicas = backend("adpsgd", data=DataConfig(sharding="dynamic"))
     (passes,) = replicas._passes
-    order = passes._order
+    order = list(passes._order)
+    passes.set(0, 0)
     assert sorted(index for batch in order for index in batch) == list(range(len(replicas.task.train)))
     train_epoch(replicas, 0)
     assert replicas.steps_per_epoch == -(-len(order) // 4)
     passes.set(0, 0)
-    assert passes._order == order
+    assert list(passes._order) == order
     steps = replicas.details()["asynchrony"]["steps"]
     assert steps[0] < min(steps[1:])
 

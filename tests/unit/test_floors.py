@@ -289,7 +289,8 @@ def test_pickling_starts_no_mpi() -> None:
     # torch.compile pickles dtypes and memory formats, whose names pickle then seeks in all modules.
     code = (
         "import pickle, sys, hvd_gossip.comm.runtime.mpi\n"
-        "assert pickle.whichmodule(object(), 'channels_last') == '__main__'\n"
+        "channels_last = object()\n"
+        "assert pickle.whichmodule(channels_last, 'channels_last') == '__main__'\n"
         "assert 'mpi4py' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], timeout=100, check=True)

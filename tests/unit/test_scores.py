@@ -50,6 +50,8 @@ options.update(loss=loss, test_batch_size=2)
 @pytest.fixture(autouse=True)
 def _in_scratch(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "path", list(sys.path))
+    # Python would take the compiled file for that of an edit within the same second.
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.chdir(tmp_path)
     own_recipes.RECORDS.clear()
 

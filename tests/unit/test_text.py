@@ -55,7 +55,8 @@ def test_a_diverged_model_has_an_infinite_perplexity() -> None:
 def test_topics_are_real_text_without_a_download() -> None:
     task = load("python_topics")
     assert task.model == "lstm" and not task.metric.higher_is_better and task.labels is None
-    assert len(task.train) > 5 * len(task.test) > 0
+    # The lengths of the topics depend on the version of Python.
+    assert len(task.train) > 3 * len(task.test) > 0
     words = task.train.words
     model = task.models["lstm"]()
     assert 0 <= int(words.min()) <= int(words.max()) < model.embedding.num_embeddings

@@ -11,7 +11,9 @@ import functools
 import gc
 import importlib
 import inspect
+import io
 import json
+import pickle
 import sys
 import threading
 import traceback
@@ -70,6 +72,8 @@ __all__ = [
     "is_in_backward",
     "is_in_transform",
     "is_saving_collectively",
+    "is_scheduler_wrapper",
+    "load_storage",
     "local_tensor",
     "local_tensors",
     "main_frame",
@@ -132,6 +136,11 @@ def check_arguments(function: Callable[..., Any], *names: str) -> None:
 
 STORAGE_LOADER = ("torch.storage", "_load_from_bytes")
 """The module and the name of the function by which a pickle restores the memory of a tensor."""
+
+
+def load_storage(data: bytes, map_location: Callable[[Any, str], Any]) -> Any:
+    """Do what that function does, but choose the device. `weights_only` refuses the format of these bytes."""
+    return torch.serialization._legacy_load(io.BytesIO(data), map_location, pickle, encoding="utf-8")
 
 
 def count_tensors(storage: torch.UntypedStorage) -> int:
@@ -360,6 +369,11 @@ def mark_step_as_wrapped[Function: Callable[..., Any]](step: Function) -> Functi
     """Keep schedulers and `Optimizer` itself from wrapping a `step` method."""
     vars(step).update(_wrapped_by_lr_sched=True, hooked=True)
     return step
+
+
+def is_scheduler_wrapper(step: Any, kind: type[torch.optim.Optimizer]) -> bool:
+    """Return whether an instance's `step` is only a scheduler's wrapper around that of its class."""
+    return hasattr(step, "_wrapped_by_lr_sched") and getattr(step, "__wrapped__", None) is kind.step
 
 
 def mark_step_as_called(optimizer: Any) -> None:

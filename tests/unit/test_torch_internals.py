@@ -58,6 +58,21 @@ def mesh():
     dist.destroy_process_group()
 
 
+def test_load_storage(monkeypatch):
+    monkeypatch.setenv("TORCH_FORCE_WEIGHTS_ONLY_LOAD", "1")
+    _, (data,) = torch.arange(3.0)._typed_storage().__reduce__()
+    places = []
+    internals.load_storage(data, lambda storage, place: places.append(place))
+    assert places == ["cpu"]
+
+
+def test_is_scheduler_wrapper():
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    assert not internals.is_scheduler_wrapper(lambda: None, torch.optim.SGD)
+    torch.optim.lr_scheduler.ConstantLR(optimizer)
+    assert internals.is_scheduler_wrapper(optimizer.step, torch.optim.SGD)
+
+
 def test_count_tensors():
     tensor = torch.zeros(4)
     storage = tensor.untyped_storage()

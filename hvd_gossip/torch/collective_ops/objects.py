@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import pickle
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,7 +17,7 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_s
 from hvd_gossip.torch.collective_ops.allgather import plan_allgather
 from hvd_gossip.torch.collective_ops.submission import run
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.torch_internals import STORAGE_LOADER
+from hvd_gossip.utils.torch_internals import STORAGE_LOADER, load_storage
 
 __all__ = ["allgather_object", "broadcast_object", "broadcast_to"]
 
@@ -115,7 +116,7 @@ class Arrival(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == STORAGE_LOADER:
-            return lambda data: torch.load(io.BytesIO(data), map_location=self._place, weights_only=True)
+            return partial(load_storage, map_location=self._place)
         return super().find_class(module, name)
 
     def _place(self, storage: Any, location: str) -> Any:

@@ -8,6 +8,9 @@ from torch import nn
 
 from hvd_gossip.tasks import Metric, Recipe, Task
 
+STEPS_PER_EPOCH = 12
+LOSSES = []
+
 
 class Numbers:
     def __init__(self, count):
@@ -17,9 +20,15 @@ class Numbers:
         return self.count
 
     def __getitem__(self, index):
-        if index == 200 and os.environ["OMPI_COMM_WORLD_RANK"] == "1":
+        # Before training, the ranks read samples to compare their data.
+        if index == 200 and len(LOSSES) >= STEPS_PER_EPOCH and os.environ["OMPI_COMM_WORLD_RANK"] == "1":
             os.kill(os.getpid(), signal.SIGKILL)
         return torch.tensor([index / 100]), float(index)
+
+
+def loss(outputs, _):
+    LOSSES.append(len(outputs))
+    return outputs.float().square().mean()
 
 
 def task(folder):
@@ -29,7 +38,7 @@ def task(folder):
         Numbers(512),
         {"line": lambda: nn.Linear(1, 1)},
         "made up",
-        loss=lambda outputs, _: outputs.float().square().mean(),
+        loss=loss,
         metric=Metric("index", lambda _, targets: targets),
         recipe=Recipe(epochs=3, batch_size=4, evaluate="averaged", precision="fp16", clip_norm=1.0),
     )

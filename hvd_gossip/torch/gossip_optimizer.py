@@ -24,6 +24,7 @@ from hvd_gossip.torch.optimizer_templates import prepare_template
 from hvd_gossip.utils.torch_internals import (
     disable_dynamo,
     is_creating_optimizer_state,
+    is_scheduler_wrapper,
     mark_step_as_called,
     mark_step_as_wrapped,
     set_handles_scaling,
@@ -39,6 +40,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         gossip: The object that runs `step`. It holds the algorithm, the step count and the traffic so far.
         op: The value passed to `DistributedOptimizer`. Like the other options that Horovod exposes as attributes, it is
             there for scripts to read.
+        patched_step: The `step` that the script had set on the instance before it wrapped the optimizer, or None.
     """
 
     gossip: OptimizerRunner
@@ -46,6 +48,7 @@ class GossipOptimizer(torch.optim.Optimizer):
     process_set: ProcessSet
     gradient_predivide_factor: float
     sparse_as_dense: bool
+    patched_step: Callable[..., Any] | None = None
 
     @property
     def _parameter_names(self) -> dict[Tensor, str]:
@@ -72,7 +75,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         if not getattr(self, "state", True) and is_creating_optimizer_state():
             return super().step()
         mark_step_as_called(self)
-        return self.gossip.step(super().step, closure)
+        return self.gossip.step(self.patched_step or super().step, closure)
 
     def synchronize(self) -> None:
         """Average the gradients now, if the algorithm averages gradients.
@@ -200,12 +203,13 @@ def make_distributed(optimizer: torch.optim.Optimizer, runner: OptimizerRunner) 
     if isinstance(optimizer, GossipOptimizer):
         optimizer.gossip = runner
         return optimizer
-    # A scheduler that was made earlier has put its own `step` in front of the class's.
-    optimizer.__dict__.pop("step", None)
+    own_step = vars(optimizer).pop("step", None)
     kind = type(optimizer)
     optimizer.__class__ = type(kind.__name__, (GossipOptimizer, kind), {"__module__": kind.__module__})
     distributed = cast("GossipOptimizer", optimizer)
     distributed.gossip = runner
+    if not is_scheduler_wrapper(own_step, kind):
+        distributed.patched_step = own_step
     return distributed
 
 

@@ -431,3 +431,40 @@ def test_what_a_graph_does_to_the_mean_is_told_by_rank_0_alone(here):
     hvd.set_topology()
     told = [str(one.message) for one in caught if "not doubly stochastic" in str(one.message)]
     assert len(told) == (2 if here.size > 2 and here.rank == 0 else 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"algorithm": "gossip"}, {"graph": "ring"}], ids=str)
+@pytest.mark.parametrize("has_scheduler", [False, True])
+def test_a_step_that_is_set_on_the_instance_acts_like_a_hook(here, options, has_scheduler):
+    mask = torch.arange(16).view(4, 4) % 2
+
+    def train(is_patched):
+        torch.manual_seed(0)
+        layer = nn.Linear(4, 4)
+        optimizer = torch.optim.Adam(layer.parameters(), lr=0.01)
+        plain_step = optimizer.step
+
+        def prune(*_):
+            layer.weight.data.mul_(mask)
+
+        def step(self, closure=None):
+            plain_step(closure)
+            prune()
+
+        if is_patched:
+            optimizer.step = step.__get__(optimizer)
+        else:
+            optimizer.register_step_post_hook(prune)
+        if has_scheduler:
+            torch.optim.lr_scheduler.ConstantLR(optimizer)
+        optimizer = hvd.DistributedOptimizer(optimizer, layer.named_parameters(), **options)
+        torch.manual_seed(here.rank)
+        for _ in range(10):
+            optimizer.zero_grad()
+            (layer(torch.randn(8, 4)) - 1).square().mean().backward()
+            optimizer.step()
+        return layer.weight.detach()
+
+    weight = train(True)
+    assert not weight[mask == 0].any()
+    torch.testing.assert_close(weight, train(False))

@@ -213,6 +213,9 @@ def inner_hooks(
     """Call `begin` after the optimizer's pre-hooks, or at once if it has none, and `end` before its post-hooks."""
     handles = []
     has_pre_hooks, has_post_hooks = has_step_hooks(optimizer)
+    if getattr(optimizer, "patched_step", None):
+        # The script's code around the update counts as hooks.
+        has_pre_hooks = has_post_hooks = True
     if begin and has_pre_hooks:
         handles.append(optimizer.register_step_pre_hook(begin))
     elif begin:

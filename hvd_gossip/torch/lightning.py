@@ -287,7 +287,10 @@ class GossipStrategy(ParallelStrategy):
         assert self.lightning_module is not None
         super().setup_optimizers(trainer)
         hvd.broadcast_parameters(self.lightning_module.state_dict(), root_rank=0)
-        optimizers = [hvd.DistributedOptimizer(optimizer, **self._options) for optimizer in self.optimizers]
+        optimizers = [
+            hvd.DistributedOptimizer(optimizer, named_parameters(self.lightning_module, optimizer), **self._options)
+            for optimizer in self.optimizers
+        ]
         for optimizer in optimizers:
             # Lightning itself counts the backward passes of a step, and lets a GAN discard gradients.
             optimizer.gossip.backward_passes.is_strict = "backward_passes_per_step" in self._options
@@ -440,6 +443,13 @@ def clip_mean(
         clip(optimizer, clip_val, *arguments, **options)
     finally:
         set_handles_scaling(optimizer, True)
+
+
+def named_parameters(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[tuple[str, torch.Tensor]]:
+    """Return the parameters of a module by name, and those that only its optimizer knows by position."""
+    named: list[tuple[str, torch.Tensor]] = list(module.named_parameters())
+    known = {id(parameter) for _, parameter in named}
+    return named + [(f"parameter {i}", p) for i, p in enumerate(parameters_of(optimizer)) if id(p) not in known]
 
 
 def do_nothing() -> None:

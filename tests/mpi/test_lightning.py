@@ -374,3 +374,22 @@ def test_a_checkpoint_of_an_earlier_release_resumes_only_if_it_is_whole(folder, 
     resumed = sharded_module(1, seed=1)
     assert fit_with_diloco(resumed, 2, folder / "whole.ckpt").global_step == 6
     torch.testing.assert_close(resumed.first, (parameters, hvd.broadcast_object(moments), outer), rtol=0, atol=0)
+
+
+@pytest.mark.ranks(2, reason="the orders of two ranks differ")
+def test_parameters_in_different_orders_are_refused(here):
+    import lightning
+
+    class Layers(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = torch.nn.ModuleList(torch.nn.Linear(6, 6, bias=False) for _ in range(2))
+
+        def training_step(self, batch, index):
+            raise AssertionError("the module trains")
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(list(self.parameters())[:: -1 if here.rank else 1], lr=0.1)
+
+    with pytest.raises(ValueError, match="The order of the optimizer's parameters differs between ranks"):
+        fit_with_diloco(Layers(), 1)

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.layout import check_tensors, kind_of
 from hvd_gossip.torch.engine.trained_parameters import TrainedParameters, parameters_of
@@ -83,13 +84,24 @@ class OptimizerParameters:
         name = "a parameter added later"
         # A rank that lacks a parameter would average other values than its neighbors, and nobody would notice.
         described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in tensors]
-        self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
+        self._check_same(described)
         self.tensors = tensors
         self.wholes = wholes_of(tensors)
         self._kinds = list(map(kind_of, tensors))
         self.ids.clear()
         self.ids.update(map(id, tensors))
         self.positions = [index for index, p in enumerate(parameters_of(self.optimizer)) if id(p) in self.ids]
+
+    def _check_same(self, described: list[tuple[str, tuple[int, ...], str]]) -> None:
+        what = "the list of trained parameters (name, shape, dtype)"
+        if self._world.is_same(described, f"compare {what}"):
+            return
+        if self._world.is_same(sorted(described), f"compare {what}"):
+            raise collective_error(
+                "The order of the optimizer's parameters differs between ranks, as when they come from a set. Sort "
+                "them by name."
+            )
+        self._world.check_same(what, described)
 
     def following_average(self) -> AbstractContextManager[None]:
         """Return a context for an average between two steps, which the optimizer's own weights have to follow."""

@@ -102,11 +102,13 @@ class DivergenceCheck:
             labeled = [losses.labeled().values for losses in self._backend.losses()]
             own = [abs(float(values[0])) for values in labeled if len(values)]
             self.first_loss = max(filter(math.isfinite, chain(*group.allgather(own))), default=0.0)
-        if not math.isfinite(record["train_loss"] + record["consensus_distance"]):
+        if not math.isfinite(record["consensus_distance"]):
             return True
         counted = [losses.labeled().values for losses in self._backend.losses()]
         is_lasting = any(self._first_lasting(losses) is not None for losses in counted)
-        return group.allreduce_sum([is_lasting], "look at its losses")[0] > 0
+        lasting, batches = group.allreduce_sum([is_lasting, sum(map(len, counted))], "look at its losses")
+        # A short epoch may have no labels, and so no loss.
+        return lasting > 0 or (batches > 0 and not math.isfinite(record["train_loss"]))
 
     def _first_lasting(self, losses: torch.Tensor) -> int | None:
         """Return from which step of the epoch on a replica's losses have all been huge or not finite, if they have."""

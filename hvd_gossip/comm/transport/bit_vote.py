@@ -36,7 +36,7 @@ class Vote:
         self._numbers = list(numbers)
         self._length = len(flags) + len(bits)
         # Numbers differ if some bit is set both in one of them and in the complement of another.
-        words = [(0, 0) if number is None else (number & MASK, ~number & MASK) for number in numbers.values()]
+        words = [(0, 0) if number is None else (number & MASK, ~int(number) & MASK) for number in numbers.values()]
         packed = np.packbits(np.array([*map(bool, flags.values()), *bits], bool))
         self.message = np.concatenate([np.array(words, np.uint32).view(np.uint8).ravel(), packed])
         self.is_done = start_allreduce(ranks.comm, self.message, MPI.BOR).Test

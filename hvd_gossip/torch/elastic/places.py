@@ -61,7 +61,7 @@ def find_place(function: Callable[..., Any], arguments: Sequence[Any], caller: F
     for frame in script_frames(caller, function):
         line, loops = read_line(frame.f_code.co_filename, frame.f_lineno)
         lines.append(line)
-        values = frame.f_locals
+        values = dict(frame.f_locals)
         for names, kind in loops:
             known = sorted(names & values.keys())
             variables.append({name: values[name] for name in known if isinstance(values[name], kind)})

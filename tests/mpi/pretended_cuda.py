@@ -460,7 +460,9 @@ def pretended_cuda(monkeypatch):
     with monkeypatch.context() as patch:
         for name, function in cuda.functions().items():
             patch.setattr(torch.cuda, name, function)
-        # On a build for CUDA, optimizers would ask the driver whether a graph is being captured.
+        # A build for CUDA would call the driver and cuDNN, and Triton's interpreter from several threads.
+        patch.setattr(torch.version, "cuda", None)
+        patch.setattr(torch.backends.cudnn, "is_acceptable", lambda tensor: False)
         patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: None)
         patch.setattr(Tensor, "device", property(device_of))
         patch.setattr(Tensor, "get_device", lambda tensor: device_of(tensor).index if is_cuda(tensor) else -1)

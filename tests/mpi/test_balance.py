@@ -34,6 +34,7 @@ pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="one rank has nobody to wait for")
 two_workers = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 """PyTorch warns if a rank is bound to a single core."""
+FORKED_WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
 
 
 @pytest.fixture(autouse=True)
@@ -649,7 +650,7 @@ def test_slow_workers_get_a_smaller_share_and_no_wrong_hint(clock, hints):
         clock.seconds += len(rows) * (6 if slowness() > 1 else 1)
         return rows
 
-    loader = hvd.BalancedLoader(range(120 * 8 * hvd.size()), 8, num_workers=2, collate_fn=read)
+    loader = hvd.BalancedLoader(range(120 * 8 * hvd.size()), 8, collate_fn=read, **FORKED_WORKERS)
     take_steps(clock, len, loader)
     assert loader.shares == {2: [12, 4], 4: [10, 10, 9, 3]}[hvd.size()]
     assert hints == []
@@ -667,7 +668,7 @@ def test_with_fixed_shares_a_rank_whose_workers_are_busy_is_not_idle(clock, hint
 
     shares = [3 * hvd.size()] * (hvd.size() - 1) + [hvd.size()]
     batch_size = sum(shares) // hvd.size()
-    loader = hvd.BalancedLoader(range(60 * sum(shares)), batch_size, shares=shares, num_workers=2, collate_fn=read)
+    loader = hvd.BalancedLoader(range(60 * sum(shares)), batch_size, shares=shares, collate_fn=read, **FORKED_WORKERS)
     times = take_steps(clock, len, loader).step_times()
     assert list(times.slow_ranks) == list(range(hvd.size() - 1)) * is_idle
     # One idle rank of four wastes too little for a hint.
@@ -683,7 +684,7 @@ def test_a_disk_that_workers_share_does_not_keep_the_shares_swinging(clock):
         clock.seconds += 2 * len(rows) * queued * (slowness() > 1)
         return rows
 
-    loader = hvd.BalancedLoader(range(160 * 8 * hvd.size()), 8, num_workers=2, collate_fn=read)
+    loader = hvd.BalancedLoader(range(160 * 8 * hvd.size()), 8, collate_fn=read, **FORKED_WORKERS)
     history = []
     for batch in loader:
         clock.seconds += 8 * loader.weight_of(len(batch))

@@ -31,6 +31,13 @@ implementations:
   one_peer_shared_rate: {algorithm: dpsgd, graph: one_peer_exponential, learning_rates: [0.0001984]}
   Ada_shared_rate: {algorithm: dpsgd, graph: "ada:over=20", learning_rates: [0.0001984]}
   pairs_shared_rate: {algorithm: dpsgd, graph: "base_k:k=1", learning_rates: [0.0001984]}
+  gossip_Ada: {algorithm: gossip, graph: "ada:over=20", evaluate: averaged, merge: false, learning_rates: [0.0001984]}
+  gossip_random_ring:
+    algorithm: gossip
+    graph: random_ring
+    evaluate: averaged
+    merge: false
+    learning_rates: [0.0001984]
 scales: [1008]
 seeds: [1, 2, 3, 4, 5]
 options:

@@ -70,6 +70,8 @@ implementations:
     algorithm: dpsgd
     graph: "base_k:k=56"
     learning_rates: [0.00009921, 0.0001403, 0.0001984, 0.0002806, 0.0003968]
+  gossip_Ada: {algorithm: gossip, graph: "ada:over=20", learning_rates: [0.0001403, 0.0001984, 0.0002806]}
+  gossip_random_ring: {algorithm: gossip, graph: random_ring, learning_rates: [0.0001403, 0.0001984, 0.0002806]}
 scales: [1008]
 seeds: [0]
 tune_only: true

@@ -1,6 +1,7 @@
 """Counts the launches, the memory traffic and the peak memory of the pretended GPU, with kernels in Triton."""
 
 import contextlib
+import gc
 import threading
 import weakref
 from collections import Counter
@@ -100,9 +101,20 @@ class Costs:
         with self._lock, pytest.MonkeyPatch.context() as patch, _disable_current_modes():
             patch.setattr(builder, "create_masked_load", noting("load", 0))
             patch.setattr(builder, "create_masked_store", noting("store", 1))
-            with torch._C.DisableTorchFunction(), np.errstate(all="ignore"):
+            with torch._C.DisableTorchFunction(), np.errstate(all="ignore"), without_garbage():
                 launch(kernel, *arguments, **constants)
         self._add_launch(kernel.fn.__name__, sum(sum(sizes.values()) for sizes in accessed.values()))
+
+
+@contextlib.contextmanager
+def without_garbage():
+    """Free the reference cycles that arise inside. The interpreter keeps a kernel's arguments in one."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.collect(0)
+        gc.enable()
 
 
 class Counting(TorchDispatchMode):

@@ -27,6 +27,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.mean_gradients.buckets import Buckets
 from hvd_gossip.mean_gradients.reducer import is_sampled
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import version_of
 
 __all__ = ["EditCheck"]
@@ -80,7 +81,7 @@ class EditCheck:
         self._longest_strides = np.maximum(1, (np.array(self._sizes, int) - 1) // (LENGTH - 1))
         self._checked = [index for index, size in enumerate(self._sizes) if size]
         self._versioned = [(index, parameters[index]) for index in self._checked]
-        self._is_on_host = all(parameter.is_cpu for parameter in parameters)
+        self._is_on_host = not any(map(accelerator.is_on_device, parameters))
         limits = [torch.finfo(parameter.dtype) for parameter in parameters]
         self._tolerances = ROUNDINGS * np.array([[max(limit.eps, 2**-23)] for limit in limits])
         self._tiny = np.array([[limit.tiny] for limit in limits])

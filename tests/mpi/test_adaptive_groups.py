@@ -335,5 +335,6 @@ def test_a_step_leaves_its_work_on_the_gpu_without_waiting_for_it(monkeypatch):
                 script.loss(step).backward()
                 gradients = stream.record_event()
                 script.optimizer.step()
-                assert not gradients.query()
+                # The first step reads a sample of the gradients, to see whether the script edits them.
+                assert step == 0 or not gradients.query()
         torch.testing.assert_close(flat(script.model), expected)

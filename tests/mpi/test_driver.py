@@ -167,12 +167,14 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
             )
             waits.append(cuda.waits.copy())
     # The first broadcast checks the optimizer of the earlier run, and PyTorch waits while it recomputes statistics.
-    added = [
-        line
-        for line in waits[1] - waits[0]
+    added = {
+        line: count
+        for line, count in (waits[1] - waits[0]).items()
         if not re.match(r"compression/fingerprints|utils/batches\S* __float__", line)
-    ]
-    assert waits[0] and not added, added
+    }
+    assert waits[0] and all(line.startswith("mean_gradients/edit_check") for line in added), added
+    # The hooks of a user's model could clip gradients. Four times the steps have two more checks for that.
+    assert sum(count for line, count in added.items() if line.endswith("equal")) <= 2
     assert torch.backends.cudnn.benchmark and matmul == ["high", "high"]
 
 

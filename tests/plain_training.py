@@ -48,6 +48,10 @@ def batches_of(task, n, rank, epoch):
     return [[task.train[index] for index in batch] for batch in BatchSampler(sampler, RECIPE.batch_size, False)]
 
 
+def labels_per_sample(samples):
+    return sum(int((samples[index]["labels"] != 255).sum()) for index in range(len(samples))) / len(samples)
+
+
 def train_plainly(name, n):
     """Return the `state_dict` of the averaged model."""
     task = model_zoo.task(name)
@@ -63,7 +67,10 @@ def train_plainly(name, n):
             torch.set_rng_state(states[rank])
             optimizers[rank].zero_grad()
             with python_numbers(SEED, rank, step):
-                model_zoo.plain_loss(name, models[rank], samples).backward()
+                loss = model_zoo.plain_loss(name, models[rank], samples)
+            # Every label has the same weight.
+            weight = labels_per_sample(samples) / labels_per_sample(task.train) if name == "one row" else 1
+            (weight * loss).backward()
             optimizers[rank].step()
             states[rank] = torch.get_rng_state()
         for key, parameters in zip(names, zip(*(model.parameters() for model in models), strict=True), strict=True):

@@ -314,9 +314,18 @@ def test_replicas_that_drift_apart_become_equal_with_a_warning(here, monkeypatch
     assert sum("drifted apart" in str(w.message) for w in recwarn) == (here.rank == 0 and here.size > 1)
 
 
-@pytest.mark.parametrize("name", ["subclass", "schedule_free"])
-def test_a_graph_ends_the_fallback_and_auto_restores_it(name):
-    model, optimizer = distributed(KINDS[name], overlap=True)
+def test_a_graph_is_refused_for_an_optimizer_without_a_rule_and_the_fallback_goes_on():
+    model, optimizer = distributed(KINDS["schedule_free"], overlap=True)
+    train(model, optimizer, range(2))
+    with pytest.raises(ValueError, match="needs to know whether ScheduleFree normalizes"):
+        optimizer.set_graph("ring")
+    train(model, optimizer)
+    assert method_of(optimizer) == FALLBACK
+    assert_equal_replicas(model)
+
+
+def test_a_graph_ends_the_fallback_and_auto_restores_it():
+    model, optimizer = distributed(KINDS["subclass"], overlap=True)
     train(model, optimizer, range(2))
     optimizer.set_graph("ring")
     train(model, optimizer)

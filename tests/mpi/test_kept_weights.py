@@ -78,6 +78,7 @@ def test_an_optimizer_that_estimates_its_step_size_gets_a_warning(here, recwarn)
 def test_master_weights_follow_averages_between_steps(here, way):
     model = line(10.0)
     optimizer = distribute(MasterSGD(model.parameters(), lr=0.01), way)
+    optimizer.normalizes_gradients = False
     train(model, optimizer, 20)
     hvd.merge(model)
     torch.testing.assert_close(optimizer.state[model.weight]["master"], model.weight.detach())
@@ -135,6 +136,8 @@ def test_the_anchor_of_a_regularizer_stays(here):
 
 class KahanSGD(torch.optim.Optimizer):
     """Remembers what rounding has taken from its updates."""
+
+    normalizes_gradients = False
 
     def __init__(self, parameters, lr):
         super().__init__(parameters, {"lr": lr})

@@ -53,7 +53,7 @@ def test_state_that_only_the_root_has(here, name, distributed):
         step(layer, optimizer)
     hvd.broadcast_parameters(layer.state_dict(), root_rank=root)
     if distributed:
-        hvd.DistributedOptimizer(optimizer, graph="complete")
+        hvd.DistributedOptimizer(optimizer, algorithm="dpsgd", graph="complete")
     hvd.broadcast_optimizer_state(optimizer, root_rank=root)
     step(layer, optimizer)
     states = here.comm.allgather(flat(torch.optim.Optimizer.state_dict(optimizer)))

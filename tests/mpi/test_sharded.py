@@ -305,7 +305,9 @@ def test_clipping_by_value_is_refused_on_all_shards(here, mesh, replicated):
         optimizer.step()
 
 
-def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated):
+def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkeypatch):
+    # Two replicas stay too close for the real limit.
+    monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.MAX_EXCESS", 0.002)
     model = sharded(mesh)
     optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.2), graph="ring:weights=lazy")
     caps = []

@@ -355,7 +355,7 @@ class FourBits(WireFormat):
         if not own.numel():
             return own
         group = bucket.network.teams[self._depth].group
-        first_block = self._first_block + (own.storage_offset() - self._sent.storage_offset()) // BLOCK_BYTES
+        first_block = self._first_block + int(own.storage_offset() - self._sent.storage_offset()) // BLOCK_BYTES
         key = key_of(sum_at(self._depth), first_block)
         errors, sizes = bucket.state_of(key, first_block, own.numel() // BLOCK_BYTES, own.device)
         parts[group.place] = own

@@ -10,7 +10,7 @@ import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from numbers import Integral, Real
 from pathlib import Path
 from types import UnionType
@@ -61,7 +61,7 @@ def load_value(text: str) -> Any:
 
 
 set_loader("hvd_gossip", load_value)
-set_dumper("hvd_gossip", partial(yaml.safe_dump, sort_keys=False, allow_unicode=True))
+set_dumper("hvd_gossip", lambda value: yaml.safe_dump(value, sort_keys=False, allow_unicode=True))
 
 
 class Parser(ArgumentParser):

@@ -141,7 +141,7 @@ def trained_parameters(
     else:
         positions = [position for position, key in enumerate(map(id, every)) if key in ids]
     trained = Trained(block, positions, lists)
-    addresses = trained.parameters.addresses.tolist()
+    addresses: list[int | None] = list(trained.parameters.addresses.tolist())
     for index in trained.parameters.forms.empty:
         # An empty shard has no address, but counts if other ranks hold values of its parameter.
         is_shard = whole_of(trained.parameters.tensors[index]).numel() > 0

@@ -322,7 +322,7 @@ def flush_files() -> None:
 
 def random_states() -> dict[str, Any]:
     """Return the states of the global generators. A restarted script would otherwise repeat its random numbers."""
-    states = {"python": random.getstate(), "numpy": np.random.get_state()}  # noqa: NPY002
+    states: dict[str, Any] = {"python": random.getstate(), "numpy": np.random.get_state()}  # noqa: NPY002
     states["torch"] = torch.get_rng_state().numpy()
     if torch.cuda.is_initialized():
         states["cuda"] = torch.cuda.get_rng_state().numpy()

@@ -207,7 +207,7 @@ class MixerBuilder:
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self.graph)
-        options = self.algorithm.pairing(graph)._asdict() | {"compression": self.compression}
+        options: dict[str, Any] = self.algorithm.pairing(graph)._asdict() | {"compression": self.compression}
         if self._group_size == 1:
             return PairwiseMixer(self._ranks, graph, **options)
         return SuperLearnerMixer(self._ranks, graph, groups, **options)

@@ -96,7 +96,7 @@ class RankFeedback(Feedback):
         steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
         if len(set(digests)) > 1 or not all(are_own):
             # The sums that were under way need the part of each rank, and so does the anchor.
-            common = {**state, "pending": [], "squares": None, "anchor": None, "source": None}
+            common: dict[str, Any] = {**state, "pending": [], "squares": None, "anchor": None, "source": None}
             state = self._votes.ranks.bcast(common, root=steps.index(max(steps)))
         super().load_state_dict(state)
         return True

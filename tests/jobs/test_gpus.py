@@ -60,7 +60,9 @@ def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", pytest.param("sgd", marks=pytest.mark.exhaustive)])
-def test_no_method_adds_more_than_8_calls_per_tensor_and_2000_per_step(run, optimizer):
+def test_no_method_adds_more_than_8_calls_per_tensor_and_2000_per_step(run, optimizer, monkeypatch):
+    # A profiler sees every call, which takes long on a busy machine.
+    monkeypatch.setattr("harness.LIMIT", 400)
     added = json.loads(run(2, SCRIPTS / "counts_step_calls.py", CHECK.parent, optimizer).check().out)
     for method, few in added["160"].items():
         assert 0 < few <= 8 * 160 + 2000, method

@@ -23,6 +23,8 @@ implementations:
   Ada_shared_rate: {algorithm: dpsgd, graph: "ada:over=20", learning_rates: [0.00119]}
   pairs_shared_rate: {algorithm: dpsgd, graph: "base_k:k=1", learning_rates: [0.00119]}
   node_peers_shared_rate: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.00119]}
+  gossip_Ada_dense: {algorithm: gossip, graph: ada, evaluate: averaged, merge: false, learning_rates: [0.001684]}
+  gossip_Ada: {algorithm: gossip, graph: "ada:over=20", evaluate: averaged, merge: false, learning_rates: [0.00119]}
 scales: [336]
 seeds: [1, 2, 3, 4, 5]
 options:

@@ -32,6 +32,8 @@ implementations:
     algorithm: dpsgd
     graph: "node_peers:ranks_per_node=4"
     learning_rates: [0.0002976, 0.0004209, 0.0005952, 0.0008418, 0.00119]
+  gossip_Ada_dense: {algorithm: gossip, graph: ada, learning_rates: [0.0008418, 0.00119, 0.001684, 0.002381]}
+  gossip_Ada: {algorithm: gossip, graph: "ada:over=20", learning_rates: [0.0008418, 0.00119, 0.001684]}
 scales: [336]
 seeds: [0]
 tune_only: true

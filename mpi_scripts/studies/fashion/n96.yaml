@@ -36,6 +36,13 @@ implementations:
   node_peers_shared_rate: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.004167]}
   gossip_Ada_dense: {algorithm: gossip, graph: ada, evaluate: averaged, merge: false, learning_rates: [0.004167]}
   gossip_Ada: {algorithm: gossip, graph: "ada:over=20", evaluate: averaged, merge: false, learning_rates: [0.004167]}
+  gossip_random_ring:
+    algorithm: gossip
+    graph: random_ring
+    evaluate: averaged
+    merge: false
+    learning_rates: [0.002083]
+  Ada_dense: {algorithm: dpsgd, graph: ada, evaluate: averaged, merge: false, learning_rates: [0.004167]}
 scales: [96]
 seeds: [1, 2, 3, 4, 5]
 options:

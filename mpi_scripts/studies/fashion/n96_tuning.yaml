@@ -55,6 +55,8 @@ implementations:
   groups: {algorithm: dpsgd, graph: "base_k:k=8", learning_rates: [0.001042, 0.001473, 0.002083, 0.002946, 0.004167]}
   gossip_Ada_dense: {algorithm: gossip, graph: ada, learning_rates: [0.002946, 0.004167, 0.005893]}
   gossip_Ada: {algorithm: gossip, graph: "ada:over=20", learning_rates: [0.002946, 0.004167, 0.005893]}
+  gossip_random_ring: {algorithm: gossip, graph: random_ring, learning_rates: [0.001473, 0.002083, 0.002946]}
+  Ada_dense: {algorithm: dpsgd, graph: ada, learning_rates: [0.002946, 0.004167, 0.005893]}
 scales: [96]
 seeds: [0]
 tune_only: true

@@ -49,13 +49,15 @@ def attach_state(state_dict: dict[str, Any]) -> None:
     if not is_called_by_checkpoint():
         return
     state = state_dict["hvd_gossip"]
-    if state["algorithm"] and is_flattening_optimizer_state():
+    if is_flattening_optimizer_state():
         # A flat state dict repeats the hyperparameters for every parameter.
-        warn_user(
-            f"The state of algorithm {state['method']!r} is not saved with flatten_optimizer_state_dict=True. Remove "
-            "that option, or save optimizer.state_dict()."
-        )
-        return
+        del state["names"]
+        if state["algorithm"]:
+            warn_user(
+                f"The state of algorithm {state['method']!r} is not saved with flatten_optimizer_state_dict=True. "
+                "Remove that option, or save optimizer.state_dict()."
+            )
+            return
     group = state_dict["param_groups"][0]
     if name := next((name for name, value in group.items() if isinstance(value, float)), None):
         group[name] = OptionWithState(group[name])

@@ -17,6 +17,7 @@ from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp
 from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, save_first_replica
+from hvd_gossip.torch.engine.pairing import in_own_order, names_by_group
 from hvd_gossip.torch.engine.registry import are_parameters_averaged
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
@@ -29,8 +30,14 @@ from hvd_gossip.utils.torch_internals import (
     mark_step_as_wrapped,
     set_handles_scaling,
 )
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_optimizer", "make_distributed", "needs_closure"]
+
+OTHER_ORDER = (
+    "This state was saved with the parameters in another order. Each parameter gets its own optimizer state, but the "
+    "algorithm's state is reset."
+)
 
 
 class GossipOptimizer(torch.optim.Optimizer):
@@ -172,7 +179,9 @@ class GossipOptimizer(torch.optim.Optimizer):
         prepare_template(self)
         if not self.gossip.shares_gradients:
             save_first_replica()
-        state_dict = {**super().state_dict(), "hvd_gossip": self.gossip.state_dict(are_parameters_averaged())}
+        state = self.gossip.state_dict(are_parameters_averaged())
+        state["names"] = names_by_group(self.gossip.optimizer, self.gossip.parameters.names)
+        state_dict = {**super().state_dict(), "hvd_gossip": state}
         attach_state(state_dict)
         return state_dict
 
@@ -181,6 +190,10 @@ class GossipOptimizer(torch.optim.Optimizer):
         # The end of an average corrects the momentum, which must be the old one.
         self.gossip.finish()
         state_dict = detach_state(state_dict)
+        if reordered := in_own_order(state_dict, names_by_group(self.gossip.optimizer, self.gossip.parameters.names)):
+            state_dict = reordered
+            if self.process_set.size() != 1:
+                warn_user(OTHER_ORDER)
         super().load_state_dict(state_dict)
         self.gossip.load_state_dict(state_dict.get("hvd_gossip", {}))
         # accelerate may have been imported late; it loads the state of an optimizer that it prepares.

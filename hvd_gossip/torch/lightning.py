@@ -28,6 +28,7 @@ except ImportError as error:
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.averaging import temporary_mean
+from hvd_gossip.torch.engine.pairing import UNNAMED
 from hvd_gossip.torch.engine.registry import cancel_exchanges, kept_weights_of, parameters_restored
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
@@ -449,7 +450,7 @@ def named_parameters(module: torch.nn.Module, optimizer: torch.optim.Optimizer) 
     """Return the parameters of a module by name, and those that only its optimizer knows by position."""
     named: list[tuple[str, torch.Tensor]] = list(module.named_parameters())
     known = {id(parameter) for _, parameter in named}
-    return named + [(f"parameter {i}", p) for i, p in enumerate(parameters_of(optimizer)) if id(p) not in known]
+    return named + [(f"{UNNAMED}{i}", p) for i, p in enumerate(parameters_of(optimizer)) if id(p) not in known]
 
 
 def do_nothing() -> None:

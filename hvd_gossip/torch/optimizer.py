@@ -36,6 +36,7 @@ from hvd_gossip.torch.compression import sent_as
 from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.mixing.overlap import overlap_exchanges
+from hvd_gossip.torch.engine.pairing import UNNAMED, sort_groups_that_differ
 from hvd_gossip.torch.engine.registry import make_way_for, register_runner
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
@@ -84,7 +85,8 @@ def DistributedOptimizer(
         optimizer: any `torch.optim.Optimizer`. Gossip and named algorithms move its parameters into flat buffers. If
             `fully_shard` has sharded them, the ranks of their mesh form one replica, and ranks that hold the same shard
             average with each other.
-        named_parameters: `model.named_parameters()`. The names appear in error messages.
+        named_parameters: `model.named_parameters()`. The names pair the parameters of different ranks and of a loaded
+            state. A group whose order differs between ranks is sorted by name.
         compression: one of `Compression`, or its name. With "auto", the default and "gossip" send a few bits per value
             between nodes, and everything else is exact, as with "none". "fp16" and "bf16" send 16-bit floats, and
             "int4" averages gradients in 4 bits between all ranks. `algorithm="allreduce"` does not support "bf16".
@@ -190,6 +192,7 @@ def DistributedOptimizer(
         return request, options, names
 
     request, options, names = ranks.run_collectively(check)
+    sort_groups_that_differ(ranks, optimizer, names)
     method = choose_method(request, optimizer)
     if ranks.rank == 0:
         for message in option_warnings(*first_steps(request, method, options)):
@@ -357,7 +360,7 @@ def parameter_names(
     """
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if named_parameters is None:
-        return {id(p): f"parameter {index}" for index, p in enumerate(parameters)}
+        return {id(p): f"{UNNAMED}{index}" for index, p in enumerate(parameters)}
     pairs = list(named_parameters)
     if any(not isinstance(pair, tuple) or len(pair) != 2 for pair in pairs):
         raise ValueError("named_parameters must consist of pairs of name and tensor, as model.named_parameters() does.")

@@ -377,7 +377,7 @@ def test_a_checkpoint_of_an_earlier_release_resumes_only_if_it_is_whole(folder, 
 
 
 @pytest.mark.ranks(2, reason="the orders of two ranks differ")
-def test_parameters_in_different_orders_are_refused(here):
+def test_parameters_in_different_orders_are_paired_by_name(here):
     import lightning
 
     class Layers(lightning.LightningModule):
@@ -386,10 +386,10 @@ def test_parameters_in_different_orders_are_refused(here):
             self.layers = torch.nn.ModuleList(torch.nn.Linear(6, 6, bias=False) for _ in range(2))
 
         def training_step(self, batch, index):
-            raise AssertionError("the module trains")
+            assert list(map(id, self.optimizers().param_groups[0]["params"])) == list(map(id, self.parameters()))
+            return self.layers[0].weight.sum()
 
         def configure_optimizers(self):
             return torch.optim.SGD(list(self.parameters())[:: -1 if here.rank else 1], lr=0.1)
 
-    with pytest.raises(ValueError, match="The order of the optimizer's parameters differs between ranks"):
-        fit_with_diloco(Layers(), 1)
+    assert fit_with_diloco(Layers(), 1).global_step > 0

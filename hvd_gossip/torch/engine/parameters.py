@@ -16,6 +16,7 @@ from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.layout import check_tensors, kind_of
+from hvd_gossip.torch.engine.pairing import check_unnamed, sort_groups_that_differ
 from hvd_gossip.torch.engine.trained_parameters import TrainedParameters, parameters_of
 
 __all__ = ["OptimizerParameters"]
@@ -36,6 +37,7 @@ class OptimizerParameters:
         ids: The ids of `tensors`. This stays the same object.
         positions: Their positions in the optimizer.
         kept_weights: The weights that the optimizer keeps besides the parameters. They follow the averages.
+        sorts_new_groups: Whether `select` may sort the groups that the script has added.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, names: Mapping[int, str], world: World) -> None:
@@ -48,6 +50,7 @@ class OptimizerParameters:
         self.ids: set[int] = set()
         self.positions: list[int] = []
         self.kept_weights = KeptWeights(None)
+        self.sorts_new_groups = True
         self._is_averaged = False
         self._kinds: list[Any] | None = None
 
@@ -79,12 +82,15 @@ class OptimizerParameters:
         Raises:
             ValueError: on every rank, when the parameters differ between ranks in shape, dtype or order.
         """
+        if self._kinds is not None and self.sorts_new_groups:
+            sort_groups_that_differ(self._world, self.optimizer, self.names)
         tensors = self.trained.initial(self.optimizer) if self._kinds is None else self.find_trained()
         self._world.run_collectively(lambda: check_tensors(tensors))
         name = "a parameter added later"
         # A rank that lacks a parameter would average other values than its neighbors, and nobody would notice.
         described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in tensors]
         self._check_same(described)
+        check_unnamed(self._world, [p for p in tensors if id(p) not in self.ids], self.names)
         self.tensors = tensors
         self.wholes = wholes_of(tensors)
         self._kinds = list(map(kind_of, tensors))

@@ -47,6 +47,7 @@ from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.mixing.asynchronous import AsynchronousEngine
 from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.non_finite import FiniteCheck
+from hvd_gossip.torch.engine.pairing import check_unnamed
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
@@ -195,6 +196,9 @@ class OptimizerRunner:
         self._follow_method()
         self._loaded = None
         if self.awaits_first_step:
+            if not self.algorithm.asynchronous:
+                # The script may have broadcast the parameters since it wrapped the optimizer.
+                check_unnamed(self._world, self.parameters.tensors, self.parameters.names)
             self.step_count = self.engine.compare_loaded()
             self.awaits_first_step = False
             if self._world.rank == 0:

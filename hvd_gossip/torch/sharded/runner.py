@@ -227,6 +227,8 @@ class ShardedRunner(OptimizerRunner):
         self._plain_gradients: FlatGradients | None = None
         names = {id(self._view.shard_of(p)): names[id(p)] for p in parameters_of(optimizer)}
         super().__init__(view, choice, mixers, resources, names, *arguments)
+        # The view has lists of its own, and the other shards would not follow.
+        self.parameters.sorts_new_groups = False
         # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
         self.backward_passes.allows_discarding = choice.request.is_open or not mixers.algorithm.centralized
         # Passes in which FSDP does not synchronize are not counted, so no group may ever be complete.

@@ -21,6 +21,7 @@ from hvd_gossip.comm.runtime import job, stall
 from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.short_group import ShortGroup
 from hvd_gossip.utils.torch_internals import (
     call_before_clipping,
     disable_dynamo,
@@ -109,9 +110,16 @@ def only_reads(limit: object) -> bool:
 
 
 @disable_dynamo
-def average_parameters(parameters: list[Tensor], name: str, limit: object) -> None:
-    for runner in runners_of(parameters):
+def average_parameters(parameters: list[Tensor], name: str, limit: object) -> ShortGroup | None:
+    """Average the gradients before they are clipped. Return what keeps the call, if it may belong to a short group."""
+    runners = list(runners_of(parameters))
+    group = None
+    # The step of one optimizer cannot repeat a call for several.
+    if len(runners) == 1 and not only_reads(limit):
+        group = runners[0].backward_passes.short_group(runners[0].parameters.wholes)
+    for runner in runners:
         average_if_complete(runner, Call(name, Intent.READ if only_reads(limit) else Intent.CLIP))
+    return group
 
 
 def note_clipping(parameters: Sequence[Tensor], limit: object, norm: Tensor) -> None:
@@ -168,8 +176,10 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
 
     def clip_mean(parameters: Any, *arguments: Any, **options: Any) -> Any:
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if may_break_graph():
-            average_parameters(listed, name, arguments[0] if arguments else options.get("max_norm"))
+        limit = arguments[0] if arguments else options.get("max_norm")
+        if may_break_graph() and (group := average_parameters(listed, name, limit)):
+            local = functools.partial(clip, listed, *arguments, **options)
+            return group.clip(local, again=functools.partial(clip_mean, listed, *arguments, **options))
         # PyTorch warns of an empty generator.
         return clip(listed or parameters, *arguments, **options)
 

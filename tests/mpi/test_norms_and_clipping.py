@@ -1,6 +1,7 @@
 """Norms and clipping are local until the declared passes are complete, and reading a norm changes no bit."""
 
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -192,9 +193,42 @@ def test_a_short_first_group_is_refused_once_a_full_one_has_followed(function):
         accumulate(script, before_step=function, steps=[1])
 
 
+def clip_values(script):
+    clip_grad_value_(script.model.parameters(), 0.01)
+
+
+def clip_each_tensor(script):
+    for parameter in script.model.parameters():
+        clip_grad_norm_(parameter, 0.02)
+
+
+def clip_and_halve(script):
+    clip(script, 0.02)
+    torch._foreach_mul_(gradients(script), 0.5)
+
+
+@pytest.mark.parametrize("function", [partial(clip, limit=0.02), clip_values, clip_each_tensor])
+def test_a_short_last_group_clips_the_mean(function):
+    script, alone = Script(backward_passes_per_step=PASSES), Script(is_alone=True)
+    for each in (script, alone):
+        for step, passes in enumerate([PASSES, 2, 1, PASSES, 2]):
+            accumulate(each, READS["infinite limit"], function, passes, [step])
+    assert_trained_alike(script, alone, None)
+
+
 @several_ranks
-@pytest.mark.parametrize("function", [clip, clip_with_norm, clip_by_hand])
-def test_a_short_last_group_needs_synchronize(function):
+@pytest.mark.parametrize("compression", ["auto", "int4"])
+def test_a_rank_with_a_short_group_clips_the_mean_with_the_others(compression):
+    script, twin = (Script(backward_passes_per_step=PASSES, compression=compression) for _ in range(2))
+    for each, end in ((script, clip), (twin, ENDS["synchronize"])):
+        accumulate(each, before_step=clip, steps=[0])
+        accumulate(each, before_step=end, passes=PASSES - (hvd.rank() == 1), steps=[1, 2])
+    assert torch.equal(script.values(), twin.values())
+
+
+@several_ranks
+@pytest.mark.parametrize("function", [clip_and_halve, clip_with_norm, clip_by_hand])
+def test_a_short_last_group_with_other_edits_needs_synchronize(function):
     script, alone = Script(backward_passes_per_step=PASSES), Script(is_alone=True)
     for each, end in ((script, ENDS["synchronize"]), (alone, clip)):
         accumulate(each, READS["infinite limit"], function)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Protocol
@@ -22,6 +22,7 @@ from hvd_gossip.comm.runtime.stall import SKIPPING
 from hvd_gossip.mean_gradients.agreement import Clipping, Intent
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.torch.engine.gradient_warnings import GradientWarnings
+from hvd_gossip.torch.engine.short_group import ShortGroup
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import backward_id, call_after_backward, disable_dynamo, is_in_backward
 from hvd_gossip.utils.user_warning import warn_user
@@ -92,6 +93,7 @@ class BackwardPasses:
         self.has_seen_step = False
         self.is_captured = False
         self.clipping: Clipping | None = None
+        self._short_group: ShortGroup | None = None
         self.count = 0
         self._backward_id = -1
         self.is_unused = False
@@ -162,6 +164,7 @@ class BackwardPasses:
             self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
             self.is_unused = True
             self.count += 1
+            self._short_group = None
             if not self._is_in_step:
                 self.warnings.note_pass()
             self.stage = Stage.OWN
@@ -247,6 +250,22 @@ class BackwardPasses:
         self.clipping = Clipping(self._passes, is_mean=False)
         self.warnings.note_local_clipping(self.count)
 
+    def short_group(self, parameters: Sequence[Tensor]) -> ShortGroup | None:
+        """Return what keeps a call of clipping for the step, if the script has so far clipped only the mean."""
+        if self.are_incomplete and self.warnings.clips_only_mean and not self.warnings.has_clipped_locally:
+            self._short_group = ShortGroup(parameters)
+        return self._short_group
+
+    @torch.no_grad()
+    def complete_short_group(self) -> None:
+        """Let the calls that clipped after the last pass act on the mean, since a step follows."""
+        group = self._short_group
+        self._short_group = None
+        if group and group.can_repeat:
+            self._finished = self.allowed
+            self.warnings.forget_local_clipping()
+            group.repeat()
+
     def note_mean(self, intent: Intent) -> None:
         """Note that the gradients have been averaged before the step."""
         if intent is Intent.READ:
@@ -302,6 +321,7 @@ class BackwardPasses:
         self._in_this_pass.clear()
         self._receiver = None
         self._finished = 0
+        self._short_group = None
         stall.monitor.fact = ""
         self.warnings.watch(())
         self.stage = stage or self.stage

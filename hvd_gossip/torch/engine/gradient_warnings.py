@@ -13,7 +13,7 @@ from hvd_gossip.mean_gradients.agreement import Clipping, Mistakes
 from hvd_gossip.utils.torch_internals import find_data_parallel, has_averaged, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["GradientWarnings", "describe_mistake"]
+__all__ = ["GradientWarnings", "describe_mistake", "have_changed", "versions_of"]
 
 Versions = list[tuple[Tensor, int, int]]
 
@@ -78,10 +78,12 @@ class GradientWarnings:
 
     Attributes:
         expects_mean: whether the script has clipped the mean in an earlier step.
+        clips_only_mean: whether the last step that clipped has clipped nothing else.
     """
 
     def __init__(self) -> None:
         self.expects_mean = False
+        self.clips_only_mean = False
         self._given: set[str] = set()
         self._versions: Versions = []
         self._local_clips: set[int] = set()
@@ -131,6 +133,15 @@ class GradientWarnings:
         """Note that the script clips its own gradients after the pass with this number."""
         self._local_clips.add(backward_pass)
 
+    def forget_local_clipping(self) -> None:
+        """Note that this step's local clipping has been undone."""
+        self._local_clips.clear()
+
+    @property
+    def has_clipped_locally(self) -> bool:
+        """Whether the script has clipped its own gradients in this step."""
+        return bool(self._local_clips)
+
     def note_use_of_mean(self) -> None:
         """Note that the script clips, edits or discards a mean that it has not asked for."""
         self._has_used_mean = True
@@ -161,6 +172,7 @@ class GradientWarnings:
         """Warn about the clipping of this step."""
         is_habit = self.repeats_clipping
         self.expects_mean |= self._has_used_mean
+        self.clips_only_mean = (self.clips_only_mean or self._has_used_mean) and not self._local_clips
         has_clipped_short_group = self._has_clipped_short_group or self._clips_locally
         self._has_repeated = self._repeats
         self.forget_clipping()
@@ -177,12 +189,14 @@ class GradientWarnings:
 
 
 def versions_of(parameters: Iterable[Tensor]) -> Versions:
+    """Return what `have_changed` compares the gradients with."""
     with_gradient = [parameter for parameter in parameters if parameter.grad is not None]
     gradients = list(map(attrgetter("grad"), with_gradient))
     return list(zip(with_gradient, map(id, gradients), map(version_of, gradients), strict=True))
 
 
 def have_changed(versions: Versions) -> bool:
+    """Return whether a gradient was replaced, or PyTorch has counted a write to it."""
     before = [entry for entry in versions if entry[0].grad is not None]
     after = versions_of([entry[0] for entry in before])
     return [entry[1:] for entry in before] != [entry[1:] for entry in after]

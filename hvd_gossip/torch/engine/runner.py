@@ -163,6 +163,7 @@ class OptimizerRunner:
     def step(self, update: Update, closure: Closure | None = None) -> Any:
         """Take one step, and return the result of the closure. `update` is the step of the wrapped optimizer."""
         timer.follow_thread()
+        self.backward_passes.complete_short_group()
         with self.backward_passes.step():
             if self._awaits_engine:
                 self.begin_step()

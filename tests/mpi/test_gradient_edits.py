@@ -1,4 +1,4 @@
-"""After the last declared pass, the same factor or mask on all ranks is harmless, and any other edit is refused."""
+"""After the last declared pass, the same factors or terms on all ranks are harmless, and other edits are refused."""
 
 import threading
 
@@ -66,13 +66,17 @@ HARMLESS = {
     "one row zeroed": lambda p: p.grad[0].zero_(),
     "zeroed": lambda p: p.grad.zero_(),
     "removed": lambda p: setattr(p, "grad", None),
+    "L1 penalty": lambda p: p.grad.add_(1e-3 * p.detach().sign()),
+    "scaled with a penalty": lambda p: p.grad.div_(3).add_(p.detach(), alpha=0.1),
+    "pruned with a penalty": lambda p: p.grad.add_(p.detach(), alpha=0.1).mul_(p.detach().abs() > 0.1),
+    "factor for each row": lambda p: p.grad.mul_(torch.linspace(0.1, 1, len(p), device=p.device)[:, None]),
     "other layout": lambda p: setattr(p, "grad", p.grad.t().contiguous().t()),
 }
 
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", HARMLESS)
-def test_the_same_factor_or_mask_is_harmless(options, name):
+def test_the_same_factors_or_terms_are_harmless(options, name):
     def edit(script, step):
         if step not in (1, 2, 3, 4):
             HARMLESS[name](script.model[2].weight)
@@ -89,6 +93,9 @@ HARMFUL = {
     "replaced": lambda p: setattr(p, "grad", p.grad.sign()),
     "clamped": lambda p: p.grad.clamp_(-0.001, 0.001),
     "own mask": lambda p: p.grad.mul_(p.grad > 0),
+    "own norm and a penalty": lambda p: p.grad.div_(p.grad.norm()).add_(p.detach(), alpha=0.1),
+    "clamped with a penalty": lambda p: p.grad.clamp_(-0.001, 0.001).add_(p.detach(), alpha=0.1),
+    "penalty on one rank": lambda p: hvd.rank() == 1 and p.grad.add_(p.detach(), alpha=0.1),
     "zeroed on one rank": lambda p: hvd.rank() == 1 and p.grad.zero_(),
     "removed on one rank": lambda p: hvd.rank() == 1 and setattr(p, "grad", None),
 }
@@ -213,6 +220,24 @@ def test_rounding_underflow_and_overflow_are_no_edits(initialized, dtype):
         optimizer.step()
         if scale == 1:
             torch.testing.assert_close(-weights.detach(), expected)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+@pytest.mark.parametrize("size", [1, 2, 50])
+def test_a_penalty_is_accepted_for_any_size_and_clipping_is_not(initialized, dtype, size):
+    weights = nn.Parameter(torch.linspace(1, 2, size, dtype=dtype))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weights], lr=0.01))
+    torch.manual_seed(hvd.rank())
+    for step in range(40):
+        optimizer.zero_grad()
+        weights.backward(torch.randn(size).to(dtype))
+        weights.grad.add_(weights.detach(), alpha=10.0 ** -(step % 5))
+        optimizer.step()
+    optimizer.zero_grad()
+    weights.backward(torch.linspace(1, 2, size, dtype=dtype) * (1 + hvd.rank()))
+    weights.grad.mul_(0.5 / (2 + hvd.rank()))
+    with pytest.raises(ValueError, match=REMEDIES):
+        optimizer.step()
 
 
 def test_sparse_gradients_may_be_scaled_and_made_dense(initialized):

@@ -56,7 +56,7 @@ def describe_mistake(mistakes: Mistakes, names: Mapping[int, str]) -> str | None
         return None
     name = names.get(id(mistakes.edited), "a parameter")
     return (
-        f"The gradient of {name} was edited before it was averaged, and not by the same factor or mask on all ranks. "
+        f"The gradient of {name} was edited before it was averaged, and not by the same factors or terms on all ranks. "
         f"{REMEDIES}"
     )
 

@@ -86,16 +86,38 @@ def test_the_example_trains_and_saves_one_model(here):
 
 def test_the_hook_and_an_exact_mean_train_the_model_of_ddp():
     plain, hooked, ours = (build(gossip, optim="sgd") for gossip in (None, None, {"algorithm": "auto"}))
-    variables = {"trainer": hooked}
-    exec(examples("transformers.rst")[0], variables)
-    state = variables["Int4State"]()
-    variables["Int4State"] = lambda: state
+    exec(examples("transformers.rst")[0], {"trainer": hooked})
+    callback = hooked.callback_handler.callbacks[-1]
     for trainer in (plain, hooked, ours):
         trainer.train()
         torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
-    sent = state.bytes_sent
+    assert callback.state.bytes_sent > 0
+    callback.state._traffic.bytes = 0
     hooked.train()
-    assert state.bytes_sent > sent > 0
+    assert callback.state.bytes_sent > 0
+
+
+@pytest.mark.ranks(2, 4, reason="one rank has no hook")
+def test_the_hook_resumes_exactly_from_a_checkpoint_that_was_moved(here):
+    from hvd_gossip.ddp.transformers import Int4Callback
+
+    def train(checkpoint=None, **options):
+        trainer = build(**options)
+        trainer.add_callback(Int4Callback(trainer, compression="int4"))
+        trainer.train(checkpoint)
+        return torch.nn.utils.parameters_to_vector(trainer.model.parameters())
+
+    if version("transformers").startswith("4."):
+        os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+    whole = train(save_strategy="steps", save_steps=4)
+    hvd.barrier()
+    if here.rank == 0:
+        os.rename("output/checkpoint-4", "moved")
+    hvd.barrier()
+    assert torch.equal(train("moved"), whole)
+    os.remove(f"moved/int4_state_{here.rank}.pt")
+    hvd.barrier()
+    assert 0 < (train("moved") - whole).abs().mean() < 0.01
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,13 @@ implementations:
   node_peers_shared_rate: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.00119]}
   gossip_Ada_dense: {algorithm: gossip, graph: ada, evaluate: averaged, merge: false, learning_rates: [0.001684]}
   gossip_Ada: {algorithm: gossip, graph: "ada:over=20", evaluate: averaged, merge: false, learning_rates: [0.00119]}
+  gossip_random_ring:
+    algorithm: gossip
+    graph: random_ring
+    evaluate: averaged
+    merge: false
+    learning_rates: [0.0008418]
+  Ada_dense: {algorithm: dpsgd, graph: ada, evaluate: averaged, merge: false, learning_rates: [0.001684]}
 scales: [336]
 seeds: [1, 2, 3, 4, 5]
 options:

@@ -34,6 +34,8 @@ implementations:
     learning_rates: [0.0002976, 0.0004209, 0.0005952, 0.0008418, 0.00119]
   gossip_Ada_dense: {algorithm: gossip, graph: ada, learning_rates: [0.0008418, 0.00119, 0.001684, 0.002381]}
   gossip_Ada: {algorithm: gossip, graph: "ada:over=20", learning_rates: [0.0008418, 0.00119, 0.001684]}
+  gossip_random_ring: {algorithm: gossip, graph: random_ring, learning_rates: [0.0005952, 0.0008418, 0.00119]}
+  Ada_dense: {algorithm: dpsgd, graph: ada, learning_rates: [0.0008418, 0.00119, 0.001684, 0.002381]}
 scales: [336]
 seeds: [0]
 tune_only: true

@@ -4,6 +4,7 @@ import gc
 import os
 import warnings
 from importlib.metadata import version
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -112,10 +113,10 @@ def test_the_hook_resumes_exactly_from_a_checkpoint_that_was_moved(here):
     whole = train(save_strategy="steps", save_steps=4)
     hvd.barrier()
     if here.rank == 0:
-        os.rename("output/checkpoint-4", "moved")
+        Path("output/checkpoint-4").rename("moved")
     hvd.barrier()
     assert torch.equal(train("moved"), whole)
-    os.remove(f"moved/int4_state_{here.rank}.pt")
+    Path(f"moved/int4_state_{here.rank}.pt").unlink()
     hvd.barrier()
     assert 0 < (train("moved") - whole).abs().mean() < 0.01
 

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from harness import SCRIPTS, check_refusals
+from harness import SCRIPTS, check_refusals, finish, start
 
 MODES = [("dpsgd", "None"), ("dpsgd:order=awc", "model")]
 
@@ -56,6 +56,18 @@ def test_a_rank_that_sleeps_too_long_ends_the_job(run, path):
     job = run(4, SCRIPTS / "disturbed_exchange.py", *MODES[0], "1000", **limits, **path)
     assert job.status != 0
     assert "The job ends." in job.err
+
+
+@pytest.mark.parametrize("kind", ["tiny", "one for each rank"])
+def test_a_job_on_one_machine_starts_without_a_usable_dev_shm(kind):
+    size = "1m" if kind == "tiny" else "1g"
+    mounted = ["unshare", "-m", "sh", "-c", f'mount -t tmpfs -o size={size} tmpfs /dev/shm && exec "$@"', "sh"]
+    if finish(start(0, *mounted, "true")).status:
+        pytest.skip("this user may not mount a file system in a namespace")
+    code = "import torch, hvd_gossip.torch as hvd; hvd.init(); print(hvd.allreduce(torch.ones(10**6)).sum())"
+    launcher = ["mpirun", "--allow-run-as-root", "-n", 2]
+    words = [*mounted, *launcher] if kind == "tiny" else [*launcher, *mounted]
+    assert finish(start(0, *words, "python", "-c", code)).check().out.count("1000000") == 2
 
 
 def test_the_files_of_a_job_that_was_killed_are_gone(run):

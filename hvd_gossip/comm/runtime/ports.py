@@ -7,7 +7,12 @@ variables that prevent this are removed once it has started, since a rank may la
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
 
 from hvd_gossip.comm.runtime import launcher
 
@@ -25,6 +30,9 @@ NODE_COUNTS = {"FLUX_JOB_SIZE": "FLUX_JOB_NNODES", "SLURM_STEP_NUM_TASKS": "SLUR
 """The same for launchers that give the number of machines."""
 NETWORK_BTLS = ("tcp", "ofi", "uct", "usnic")
 """Open MPI's transports that open sockets. That for TCP listens on all interfaces, whichever one it is told to use."""
+SHARED_MEMORY = Path("/dev/shm")
+SEGMENT_BYTES = 20 << 20
+"""The room that Open MPI asks for in shared memory for each rank, rounded up."""
 
 _replaced: dict[str, tuple[str | None, str]] = {}
 """The earlier and the new value of each variable that `close` has set."""
@@ -80,10 +88,33 @@ def allows(selection: str, component: str) -> bool:
     return not selection or selection == component
 
 
+def segment_settings(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that moves Open MPI's shared memory to the launcher's folder, if /dev/shm cannot hold it.
+
+    Without TCP, Open MPI would have no other way between the ranks.
+    """
+    name = "OMPI_MCA_btl_sm_backing_directory"
+    folder = environment.get("PMIX_SERVER_TMPDIR")
+    if name in environment or not folder or not Path(folder).is_dir():
+        return {}
+    _, ranks = launcher.read_variable(launcher.SIZE, environment) or ("", 1)
+    has_room = SHARED_MEMORY.is_dir() and shutil.disk_usage(SHARED_MEMORY).free >= ranks * SEGMENT_BYTES
+    return {} if has_room and not has_own_shared_memory() else {name: folder}
+
+
+def has_own_shared_memory() -> bool:
+    """Return whether this rank sees another /dev/shm than its launcher does, as in a container."""
+    for parent in psutil.Process().parents():
+        with suppress(OSError, psutil.Error):
+            if "PMIX_RANK" not in parent.environ():
+                return not SHARED_MEMORY.samefile(f"/proc/{parent.pid}/root{SHARED_MEMORY}")
+    return False
+
+
 def close() -> None:
     """Set the variables for the start of MPI, if all ranks run on this machine."""
     if is_on_one_machine():
-        for name, value in settings(os.environ).items():
+        for name, value in (settings(os.environ) | segment_settings(os.environ)).items():
             _replaced.setdefault(name, (os.environ.get(name), value))
             os.environ[name] = value
 

@@ -9,7 +9,7 @@ import csv
 import os
 import re
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
@@ -96,7 +96,7 @@ def read_table(path: str, max_line: int = MAX_LINE) -> Iterator[Line]:
     _check_size(file)
     lines = (line for line in read_lines(file, max_line) if not NO_CONTENT.fullmatch(line[1]))
     start = [_split(*line) for line in islice(lines, MAX_TITLE_LINES + 2)]
-    header = max(0, next((index for index, line in enumerate(start) if _is_row(line)), 0) - 1)
+    header = _find_header(start)
     delimiter = None
     # Without a header, a title could also be a mistyped row, so it is not skipped.
     if start and _is_header(start[header]):
@@ -122,6 +122,17 @@ def _check_size(path: Path) -> None:
             lines += block.count(b"\n") or block.count(b"\r")
             if size > MAX_BYTES or lines > MAX_LINES:
                 raise ValueError(f"the file exceeds the limit of {MAX_BYTES // 10**6} MB or {MAX_LINES:,} lines")
+
+
+def _find_header(lines: Sequence[Line]) -> int:
+    """Return the index of the line that would be the header. Rows with a bad cell may stand below it."""
+    first_row = next((index for index, line in enumerate(lines) if _is_row(line)), 0)
+    for index in reversed(range(first_row)):
+        if _is_header(lines[index]):
+            return index
+        if len(lines[index].cells) > len(lines[first_row].cells):
+            break
+    return 0
 
 
 def _is_row(line: Line) -> bool:

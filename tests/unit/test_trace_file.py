@@ -29,6 +29,8 @@ def test_files_of_other_programs(tmp_path: Path, text: str) -> None:
     ("text", "message"),
     [
         ("seconds", "the file has no times"),
+        ("seconds\n0.1s\n0.2", "line 2 is '0.1s', expected a finite number"),
+        ("My run\nseconds\nN/A\nN/A\n0.2", "line 3 is 'N/A', expected a finite number"),
         ("0.1\n0", "line 2 is '0'"),
         ("nan\n0.1", "line 1 is 'nan'"),
         ("O.1\n0.1", "line 1 is 'O.1'"),

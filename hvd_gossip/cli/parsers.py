@@ -235,7 +235,8 @@ def recommend_parser() -> Parser:
         type=str,
         action="append",
         default=[],
-        help="intra_node:… or inter_node:… with latency (s), bandwidth (bytes/s in each direction; per rank within a "
+        help="the network's bandwidth, such as 1Gbit; or "
+        "intra_node:… or inter_node:… with latency (s), bandwidth (bytes/s in each direction; per rank within a "
         "node, shared by a node's ranks between nodes) and overhead (s per message), for example "
         "inter_node:latency=1.5e-6,bandwidth=25e9; can be passed once for each link",
     )
@@ -253,7 +254,7 @@ def add_graph_options(parser: Parser, parameters: float | None = 25.6e6) -> None
         "--parameters",
         type=PositiveFloat if parameters else PositiveFloat | None,
         default=parameters,
-        help="number of model parameters (default: the size of ResNet50)",
+        help="number of model parameters, such as 124M (default: the size of ResNet50)",
     )
     parser.add_option("--bytes_per_parameter", type=PositiveFloat, default=4.0, help="bytes sent per parameter")
     parser.add_option(

@@ -14,7 +14,17 @@ from rich.table import Table
 from hvd_gossip.cli.graph_tables import check_size, format_number, format_rounds
 from hvd_gossip.graphs import plots
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
-from hvd_gossip.graphs.analysis.methods import DDP, FOUR_BITS, GOSSIP, MARGIN, MEMORY_BANDWIDTH, Method, rank_methods
+from hvd_gossip.graphs.analysis.methods import (
+    DDP,
+    DDP_16_BITS,
+    FOUR_BITS,
+    GOSSIP,
+    MARGIN,
+    MEMORY_BANDWIDTH,
+    Method,
+    best_ddp,
+    rank_methods,
+)
 from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, OVERLAP, TIE, Choice, Recommendation, Training, recommend
 from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.tables import print_table, terminal_table
@@ -212,9 +222,9 @@ def recommendation_json(methods: list[Method], result: Recommendation, n: int, e
 
 def method_table(methods: list[Method]) -> Table:
     """Return a table with one row for each method, best first."""
-    allreduce = next(method.cost for method in methods if method.name == "allreduce")
-    rows = [_method_row(method, allreduce) for method in methods]
-    title = "Estimated steps and time to full accuracy, relative to allreduce"
+    rival = best_ddp(methods)
+    rows = [_method_row(method, rival.cost) for method in methods]
+    title = f"Estimated steps and time to full accuracy, relative to the best of PyTorch alone ({rival.name})"
     caption = None
     if any(len(_step_range(method)) > 1 for method in methods):
         caption = (
@@ -229,7 +239,7 @@ def _step_range(method: Method) -> list[float]:
     return sorted({method.delayed_seconds or method.seconds, method.seconds})
 
 
-def _method_row(method: Method, allreduce: float) -> dict[str, object]:
+def _method_row(method: Method, rival: float) -> dict[str, object]:
     ends = _step_range(method)
     return {
         "method": method.name,
@@ -237,7 +247,7 @@ def _method_row(method: Method, allreduce: float) -> dict[str, object]:
         "kernel ms": format_number(1e3 * method.kernel_seconds),
         "extra copies": "-" if method.copies is None else f"{method.copies:.1f}",
         "steps": f"{method.steps:.2f}",
-        "time": " to ".join(f"{seconds * method.steps / allreduce:.2f}" for seconds in ends) if allreduce else "-",
+        "time": " to ".join(f"{seconds * method.steps / rival:.2f}" for seconds in ends) if rival else "-",
         "options": method.options,
     }
 
@@ -273,6 +283,8 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
     lines = [f"best: hvd-gossip train {methods[0].options}".rstrip()]
     if methods[0].name == DDP:
         lines = ["best: PyTorch's DistributedDataParallel"]
+    elif methods[0].name == DDP_16_BITS:
+        lines = ["best: PyTorch's DistributedDataParallel with its bf16_compress_hook"]
     elif methods[0].name == FOUR_BITS:
         lines = ["best: hvd.DistributedOptimizer without arguments, or DDP with hvd_gossip.ddp.int4_hook"]
         lines.append("  If step times vary between ranks, gossip can be faster.")

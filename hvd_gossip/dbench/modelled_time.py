@@ -15,13 +15,12 @@ from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import ADAPTIVE_TRAFFIC, TRAFFIC_OPTIONS, step_costs
-from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
+from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_link, parse_links
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.migrations.clocks import hides_a_tenth
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
-from hvd_gossip.utils import spec_string
 
 __all__ = ["delayed_part", "describe_machine", "machine_options", "mean_times", "on_machine"]
 
@@ -149,7 +148,7 @@ def changed_links(*descriptions: str | list[str]) -> list[str]:
     links: dict[str, dict[str, Any]] = {}
     for texts in map(configuration.as_list, descriptions):
         parse_links(texts)
-        for name, values in map(spec_string.parse, texts):
+        for name, values in map(parse_link, texts):
             links.setdefault(name, {}).update(values)
     return [f"{name}:{','.join(f'{key}={value!r}' for key, value in values.items())}" for name, values in links.items()]
 

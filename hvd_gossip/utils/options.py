@@ -45,6 +45,9 @@ EXPECTED: dict[Any, str] = {
 YAML_WORDS = {**yaml.SafeLoader.bool_values, ".inf": math.inf}
 SYNONYMS = {"learning_rate": "lr.base", "topology": "graph"}
 """What options are called in other libraries."""
+MODEL_SIZES = {"parameters", "clock.parameters"}
+"""Options that take a size as models are named, such as 124M or 7B."""
+EXPONENTS = {"k": "e3", "m": "e6", "b": "e9", "g": "e9", "t": "e12"}
 
 
 def load_argument(text: str) -> Any:
@@ -108,6 +111,8 @@ class Parser(ArgumentParser):
             if takes_numbers(self.types[action.dest]):
                 # jsonargparse refuses leading zeros, which `seq -w` writes.
                 words = [re.sub(r"(?<![\w.])0+(?=\d)", "", word) for word in words]
+            if action.dest in MODEL_SIZES and (size := re.fullmatch(r"([\d.]+)([kmbgt])", words[0].lower())):
+                words = [size[1] + EXPONENTS[size[2]]]
         elif any(name.startswith(f"{action.dest}.") for name in self.types):
             # jsonargparse would take the file in `--lr FILE` for the name of a class.
             values = self.read_options(words[0], action.dest)

@@ -163,9 +163,10 @@ JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth
     [
         ("-n 1", "gossip"),
         ("-n 4 --ranks_per_node 4 --compute 0.1", "gossip"),
-        ("-n 1008 --ranks_per_node 6", "4-bit mean"),
-        # At 100 Gbit/s, the exact mean takes less time than the 4-bit mean's host does.
-        ("-n 16", "DDP"),
+        ("-n 1008 --ranks_per_node 6 --link 10Gbit", "4-bit mean"),
+        # At 100 Gbit/s, 16 bits take less time than the 4-bit mean's host does.
+        ("-n 16", "DDP, 16-bit hook"),
+        ("-n 1008 --ranks_per_node 6", "DDP, 16-bit hook"),
         (f"-n 16 {JOB}6.25e5", "4-bit mean"),
         (f"-n 16 {JOB}1.25e5", "4-bit mean"),
         (f"-n 16 {JOB}1.25e6 --slowdown 3", "AD-PSGD"),
@@ -207,8 +208,28 @@ def test_ddp_and_the_baseline_hide_their_allreduce_behind_the_backward_pass(caps
         assert methods[name]["seconds_per_step"] == pytest.approx(0.4 + max(0, exchange - 0.4 * 2 / 3))
 
 
+def test_gains_are_relative_to_ddp_with_its_16_bit_hook_on_a_slow_link(capsys):
+    job = ["-n", "4", "--parameters", "124M", "--link", "1Gbit"]
+    seconds = {method["method"]: method["seconds_per_step"] for method in ranked_methods(capsys, *job)}
+    assert seconds["DDP"] == pytest.approx(1.5 * 4 * 124e6 / 125e6, rel=0.01)
+    assert seconds["DDP, 16-bit hook"] == pytest.approx(seconds["DDP"] / 2, rel=0.01)
+    main(["recommend", "ring", *job])
+    row = next(line for line in capsys.readouterr().out.splitlines() if line.strip().startswith("4-bit mean"))
+    assert f" {seconds['4-bit mean'] / seconds['DDP, 16-bit hook']:.2f} " in row
+
+
+@pytest.mark.parametrize(
+    ("parameters", "link"), [("1.5B", "100Mbit"), ("1500m", "0.1 Gbps"), ("1500000k", "inter_node:bandwidth=100Mb/s")]
+)
+def test_sizes_and_links_may_have_units(capsys, parameters, link):
+    expected = ranked_methods(capsys, "-n", "4", "--parameters", "1.5e9", "--link", "inter_node:bandwidth=12.5e6")
+    assert ranked_methods(capsys, "-n", "4", "--parameters", parameters, "--link", link) == expected
+
+
 def test_ddp_is_recommended_where_it_wins(capsys):
     main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0.01"])
+    assert "best: PyTorch's DistributedDataParallel with its bf16_compress_hook\n" in capsys.readouterr().out
+    main(["recommend", "ring", "-n", "16", "--compute", "0.1"])
     assert "best: PyTorch's DistributedDataParallel\n" in capsys.readouterr().out
 
 

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number
 
-__all__ = ["INTER_NODE", "INTRA_NODE", "Link", "Machine", "describe_links", "parse_links"]
+__all__ = ["INTER_NODE", "INTRA_NODE", "Link", "Machine", "describe_links", "parse_link", "parse_links"]
+
+BIT_RATE = re.compile(r"(\d+\.?\d*) ?([kmgtKMGT])(?:bit|bit/s|bps|b/s)")
+"""A bandwidth as networks are sold, such as 1Gbit or 100Mbps."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +74,20 @@ class Machine:
                 raise ValueError(f"Machine.{name} must be a Link, but got {getattr(self, name)!r}.")
 
 
+def parse_link(text: str) -> tuple[str, dict[str, Any]]:
+    """Return the name and the options of one link. A bandwidth alone stands for the link between nodes.
+
+    Example:
+        >>> parse_link("1Gbit")
+        ('inter_node', {'bandwidth': 125000000.0})
+    """
+    is_bare = isinstance(text, str) and BIT_RATE.fullmatch(text)
+    name, options = spec_string.parse(f"inter_node:bandwidth={text}" if is_bare else text)
+    if rate := BIT_RATE.fullmatch(str(options.get("bandwidth"))):
+        options["bandwidth"] = float(rate[1]) * 1000 ** "_kmgt".index(rate[2].lower()) / 8
+    return name, options
+
+
 def parse_links(texts: Iterable[str]) -> dict[str, Link]:
     """Return the links that spec strings describe, with the default values where a string gives none.
 
@@ -87,7 +106,7 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
     """
     links, given = {"intra_node": INTRA_NODE, "inter_node": INTER_NODE}, set[str]()
     for text in texts:
-        name, options = spec_string.parse(text)
+        name, options = parse_link(text)
         spec_string.check_choice("link", name, links)
         if not options:
             raise ValueError(f"Link {text!r} has no values. Set any of {name}:latency=…,bandwidth=…,overhead=…")
@@ -107,7 +126,7 @@ def describe_links(ranks_per_node: int, texts: Sequence[str]) -> str:
         >>> describe_links(1, ["inter_node:bandwidth=125e6"])
         '1 rank on each node, 1 Gbit/s and 2 µs between nodes'
     """
-    links, given = parse_links(texts), {spec_string.parse(text)[0] for text in texts}
+    links, given = parse_links(texts), {parse_link(text)[0] for text in texts}
     places = {"inter_node": "between nodes"} | ({"intra_node": "inside a node"} if ranks_per_node > 1 else {})
     parts = [
         f"{links[name].bandwidth * 8e-9:.3g} Gbit/s and {1e6 * links[name].latency:,g} µs {place}"

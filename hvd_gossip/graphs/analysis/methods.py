@@ -7,7 +7,7 @@ so they come from the study of time to accuracy, and a method is ranked only und
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -15,10 +15,14 @@ from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost, 
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
-__all__ = ["DDP", "FOUR_BITS", "GOSSIP", "MEMORY_BANDWIDTH", "Method", "rank_methods"]
+__all__ = ["DDP", "DDP_16_BITS", "FOUR_BITS", "GOSSIP", "MEMORY_BANDWIDTH", "Method", "best_ddp", "rank_methods"]
 
 DDP = "DDP"
 """The name of PyTorch's DistributedDataParallel, which no option of `hvd-gossip train` selects."""
+DDP_16_BITS = "DDP, 16-bit hook"
+"""The name of DDP with PyTorch's own `bf16_compress_hook`."""
+CAST_BYTES = 16
+"""That hook converts each gradient, divides it, and converts the mean back."""
 GOSSIP = "gossip"
 """The name of what `hvd-gossip train` runs without options."""
 FOUR_BITS = "4-bit mean"
@@ -94,13 +98,22 @@ def rank_methods(
     allreduce = Method("allreduce", "--algorithm allreduce", training.times.during_backward(exchange), 1.0, copies=1)
     ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0, copies=1)
     methods = [gossip, ddp, allreduce, *specialized_methods(training)]
+    if training.n > 1 and training.bytes_per_parameter > 2:
+        casts = CAST_BYTES * training.parameters / memory_bandwidth
+        seconds = training.times.during_backward(mean_seconds(training, 2)) + casts
+        methods.append(Method(DDP_16_BITS, "", seconds, 1.0, casts, copies=1.5))
     preferred = [gossip]
     if training.n > training.machine.ranks_per_node:
         four_bits = four_bit_method(training, memory_bandwidth)
         methods.append(four_bits)
         # Rounding that gains no time is not worth its error.
-        preferred = [method for method in (gossip, four_bits) if method.cost < ddp.cost]
+        preferred = [method for method in (gossip, four_bits) if method.cost < best_ddp(methods).cost]
     return sorted(methods, key=lambda method: method.cost / (MARGIN if method in preferred else 1))
+
+
+def best_ddp(methods: Iterable[Method]) -> Method:
+    """Return the fastest way that PyTorch offers by itself. A gain counts only against that."""
+    return min((method for method in methods if method.name in (DDP, DDP_16_BITS)), key=lambda method: method.cost)
 
 
 def four_bit_method(training: Training, memory_bandwidth: float) -> Method:

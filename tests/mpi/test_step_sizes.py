@@ -2,6 +2,7 @@
 
 import copy
 import logging
+from unittest import mock
 
 import pytest
 import torch
@@ -328,6 +329,36 @@ def test_a_layer_that_one_rank_uses_keeps_its_momentum(options):
 def test_clipping_before_the_declared_passes_are_complete_stays_local():
     local = train(*build(algorithm="dpsgd:correct_momentum=true", **COMPLETE), range(4))
     assert torch.equal(train(*build(backward_passes_per_step=2, **COMPLETE), range(4)), local)
+
+
+@pytest.mark.parametrize("options", [COMPLETE, {"algorithm": "gossip"}], ids=str)
+def test_a_short_group_gets_the_common_factor_as_a_full_one_does(options):
+    def train_groups(declares_each):
+        model, optimizer = build(backward_passes_per_step=3, **options)
+        for step, passes in enumerate([3, 2, 3, 1]):
+            if declares_each:
+                optimizer.set_backward_passes_per_step(passes)
+            optimizer.zero_grad()
+            for number in range(passes):
+                own_loss(model, 10 * step + number).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+            optimizer.step()
+        return flat(model)
+
+    assert torch.equal(train_groups(False), train_groups(True))
+
+
+def test_clipping_after_each_pass_takes_a_common_factor_only_after_the_last(monkeypatch):
+    model, optimizer = build(backward_passes_per_step=3, **COMPLETE)
+    clip_together = mock.Mock(wraps=optimizer.gossip.clip_together)
+    monkeypatch.setattr(optimizer.gossip, "clip_together", clip_together)
+    for step in range(3):
+        optimizer.zero_grad()
+        for number in range(3):
+            own_loss(model, 10 * step + number).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+        optimizer.step()
+    assert clip_together.call_count == (3 if hvd.size() > 1 else 0)
 
 
 def test_a_script_that_does_not_clip_only_corrects_the_momentum_and_sends_as_much_as_dpsgd():

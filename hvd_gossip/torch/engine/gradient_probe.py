@@ -50,6 +50,14 @@ class GradientProbe:
         self.first_clip: Clip | None = None
         self._parameters = parameters
         self._passes = passes
+        self._has_clipped_early = False
+        # The declared number of passes, once a step has clipped only after the last of them.
+        self._full_group: int | None = None
+
+    def end_step(self) -> None:
+        """Forget the clipping of a step."""
+        self.first_clip = None
+        self._has_clipped_early = False
 
     def take_loss(self, optimizer: torch.optim.Optimizer) -> None:
         """Take the loss of the backward pass that is ending, if the optimizer needs it."""
@@ -67,12 +75,20 @@ class GradientProbe:
 
     def clip_of(self, parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> Clip | None:
         """Return a call, or None if it belongs to single samples or to the parameters of other optimizers."""
-        if self._passes.are_incomplete and self._passes.stage is Stage.OWN:
-            return None
         given = set(map(id, parameters))
         own = self.clipped_together()
         ids = {key for key, whole in zip(map(id, own), map(id, wholes_of(own)), strict=True) if whole in given}
-        return Clip(ids, norm, limit) if ids else None
+        if not ids:
+            return None
+        passes = self._passes
+        is_early = passes.are_incomplete and passes.stage is Stage.OWN
+        # A script that has clipped only full groups clips early only for a short one, as at the end of an epoch.
+        if is_early and self._full_group != passes.allowed:
+            self._has_clipped_early = True
+            return None
+        if not self._has_clipped_early:
+            self._full_group = passes.allowed
+        return Clip(ids, norm, limit)
 
     def clipped_together(self) -> Sequence[Tensor]:
         """Return the parameters whose gradients all replicas can clip by a common factor."""

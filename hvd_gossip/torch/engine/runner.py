@@ -179,7 +179,7 @@ class OptimizerRunner:
             self.begin_step()
             result = self.engine.step(update, closure)
             self._has_begun_step = False
-            self.gradient_probe.first_clip = None
+            self.gradient_probe.end_step()
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
         return result

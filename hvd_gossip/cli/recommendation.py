@@ -313,7 +313,9 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
 def _explain_rank(best: Choice, choices: list[Choice]) -> list[str]:
     """Return lines on why the best graph precedes faster ones, and on an allreduce that is as good."""
     lines = []
+    shown = format_number(1e3 * best.seconds)
     faster = [choice for choice in choices if choice.seconds < best.seconds and choice.steps > best.steps]
+    faster = [choice for choice in faster if format_number(1e3 * choice.seconds) != shown]
     if faster:
         rival = min(faster, key=lambda choice: choice.steps)
         times = " vs. ".join(format_number(1e3 * choice.seconds) for choice in (rival, best))

@@ -226,6 +226,17 @@ def test_sizes_and_links_may_have_units(capsys, parameters, link):
     assert ranked_methods(capsys, "-n", "4", "--parameters", parameters, "--link", link) == expected
 
 
+@pytest.mark.parametrize("link", ["1", "1GB", "1Gbti"])
+def test_a_bandwidth_without_a_known_unit_is_refused(link):
+    with pytest.raises(ValueError, match="Write it as in 1Gbit"):
+        parse_links([link])
+
+
+def test_a_graph_that_takes_the_same_time_is_not_called_faster(capsys):
+    main(["recommend", "-n", "4", "--parameters", "124M", "--link", "1Gbit", "--compute", "0.5"])
+    assert "is faster" not in capsys.readouterr().out
+
+
 def test_ddp_is_recommended_where_it_wins(capsys):
     main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0.01"])
     assert "best: PyTorch's DistributedDataParallel with its bf16_compress_hook\n" in capsys.readouterr().out

@@ -107,6 +107,8 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
     links, given = {"intra_node": INTRA_NODE, "inter_node": INTER_NODE}, set[str]()
     for text in texts:
         name, options = parse_link(text)
+        if name[0].isdigit():
+            raise ValueError(f"Link {text!r} is no bandwidth in bits per second. Write it as in 1Gbit or 100Mbit.")
         spec_string.check_choice("link", name, links)
         if not options:
             raise ValueError(f"Link {text!r} has no values. Set any of {name}:latency=…,bandwidth=…,overhead=…")

@@ -103,7 +103,8 @@ def copy_files(section: str, root: Path) -> None:
 
 def run_post(section: str, root: Path, wheels: Path) -> None:
     """Run the section %post in the root file system, as root; pip finds the downloaded packages only."""
-    settings = {"HOME": "/root", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": "/srv"}
+    path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+    settings = {"HOME": "/root", "PATH": path, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": "/srv"}
     command = [
         *("bwrap", "--bind", root, "/", "--dev", "/dev", "--proc", "/proc", "--ro-bind", "/sys", "/sys"),
         *("--perms", "1777", "--tmpfs", "/tmp", "--ro-bind", wheels, "/srv", "--cap-add", "ALL", "--clearenv"),

@@ -68,8 +68,9 @@ def train_plainly(name, n):
             optimizers[rank].zero_grad()
             with python_numbers(SEED, rank, step):
                 loss = model_zoo.plain_loss(name, models[rank], samples)
-            # Every label has the same weight.
-            weight = labels_per_sample(samples) / labels_per_sample(task.train) if name == "one row" else 1
+            # Several replicas give every label the same weight.
+            is_weighted = name == "one row" and n > 1
+            weight = labels_per_sample(samples) / labels_per_sample(task.train) if is_weighted else 1
             (weight * loss).backward()
             optimizers[rank].step()
             states[rank] = torch.get_rng_state()

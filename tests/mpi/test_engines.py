@@ -44,7 +44,7 @@ def test_the_mean_has_a_mixer_for_its_traffic_and_saves_nothing_of_gossip():
     assert runner.mixer.traffic.bytes == runner.traffic.bytes
     assert runner.transport == "mpi"
     assert runner.kept_weights.names == set()
-    keys = {"step_count", "epoch", "algorithm", "method", "graph"}
+    keys = {"step_count", "epoch", "algorithm", "method", "graph", "names"}
     assert script.optimizer.state_dict()["hvd_gossip"].keys() == keys
     assert torch.equal(script.train(range(2, 4), clip), continued_with_clipping())
 

@@ -314,6 +314,7 @@ def test_replicas_that_drift_apart_become_equal_with_a_warning(here, monkeypatch
     assert sum("drifted apart" in str(w.message) for w in recwarn) == (here.rank == 0 and here.size > 1)
 
 
+@pytest.mark.ranks(2, 4, reason="one rank needs no rule")
 def test_a_graph_is_refused_for_an_optimizer_without_a_rule_and_the_fallback_goes_on():
     model, optimizer = distributed(KINDS["schedule_free"], overlap=True)
     train(model, optimizer, range(2))

@@ -91,7 +91,7 @@ class Request(NamedTuple):
     @property
     def follows_state(self) -> bool:
         """Whether a loaded state can change the method."""
-        return self.is_open or (self.has_graph and is_auto(self.algorithm))
+        return self.is_open or (self.has_graph and is_auto(self.algorithm) and not self.fit_to_link)
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ except ImportError as error:
 
 from hvd_gossip.ddp.hooks import int4_hook
 from hvd_gossip.ddp.state import Int4State
+from hvd_gossip.utils.torch_internals import uncompiled, wrap_trainer_checkpoints
 
 __all__ = ["Int4Callback"]
 
@@ -46,15 +46,14 @@ class Int4Callback(TrainerCallback):
         self._model: torch.nn.Module | None = None
         self._loaded: dict[str, Any] | None = None
         # No event tells a callback from which folder a run resumes.
-        trainer._save_optimizer_and_scheduler = partial(self._save, trainer._save_optimizer_and_scheduler)
-        trainer._load_optimizer_and_scheduler = partial(self._load, trainer._load_optimizer_and_scheduler)
+        wrap_trainer_checkpoints(trainer, self._save, self._load)
 
     def on_train_begin(self, args: Any, *arguments: Any, **options: Any) -> None:
         if args.world_size == 1:
             return
         model = self._trainer.model_wrapped
         if model is not self._model:
-            if not isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel):
+            if not isinstance(uncompiled(model), DistributedDataParallel):
                 raise ValueError("Int4Callback needs a model that the Trainer has wrapped in DistributedDataParallel.")
             self._model = model
             self.state = Int4State(compression=self.state.compression)

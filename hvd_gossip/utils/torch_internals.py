@@ -108,6 +108,7 @@ __all__ = [
     "version_of",
     "wrap_checkpoint_loads",
     "wrap_gradient_function",
+    "wrap_trainer_checkpoints",
 ]
 
 
@@ -414,6 +415,15 @@ def wrap_gradient_function(function: Any, wrap: Callable[[Any], Any]) -> None:
     if not inspect.isfunction(cell.cell_contents):
         raise TypeError(f"{function} does not wrap a function.")
     cell.cell_contents = wrap(cell.cell_contents)
+
+
+def wrap_trainer_checkpoints(trainer: Any, save: Callable[..., None], load: Callable[..., None]) -> None:
+    """Wrap the methods with which a Trainer of transformers saves and loads its optimizer.
+
+    Each function gets the original method and the checkpoint's folder, which is None if a run does not resume.
+    """
+    trainer._save_optimizer_and_scheduler = functools.partial(save, trainer._save_optimizer_and_scheduler)
+    trainer._load_optimizer_and_scheduler = functools.partial(load, trainer._load_optimizer_and_scheduler)
 
 
 # GradScaler

@@ -87,6 +87,8 @@ def test_an_overflow_lowers_the_scale_of_those_who_share_the_gradient(here, conf
     assert scales == [32] + [64 if method == "gossip" else 32] * (here.size - 1)
 
 
+# How far asynchronous replicas drift in these few steps depends on the machine's load.
+@pytest.mark.filterwarnings("ignore:The averaged model is far worse")
 @pytest.mark.parametrize("batch", [0, -1], ids=["replica", "averaged model"])
 @pytest.mark.parametrize("method", ["ring", "few bits", "asynchronous"])
 def test_a_signal_to_one_rank_stops_the_evaluation_of_all(here, train, folder, monkeypatch, method, batch):

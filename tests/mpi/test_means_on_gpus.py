@@ -128,8 +128,9 @@ def test_the_costs_of_a_step_of_the_baseline(here, cuda, monkeypatch):
         plain = costs_of_a_step(costs, lambda optimizer: optimizer)
         ours = costs_of_a_step(costs, partial(hvd.DistributedOptimizer, algorithm="allreduce"))
     assert ours.optimizer.gossip.transport == "nccl"
-    # Each of the two steps with overlap waits once, to check the gradients for edits.
-    assert sum(count for line, count in cuda.waits.items() if line.startswith("compression/fingerprints")) == 2
+    # Each of the two steps with overlap waits once, to check the gradients for edits. These parameters have no names,
+    # so their order is also checked when they are wrapped, and in the first step.
+    assert sum(count for line, count in cuda.waits.items() if line.startswith("compression/fingerprints")) == 2 + 2
     if here.rank == COUNTING_RANK:
         assert ours.copies - plain.copies <= 1 + 1 / BUCKETS
         # Each bucket takes a few launches, however many tensors it has.

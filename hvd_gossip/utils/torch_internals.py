@@ -273,6 +273,12 @@ def backward_loss() -> Tensor | None:
     return None
 
 
+@disable_dynamo
+def _call_uncompiled(callback: Callable[[], None]) -> None:
+    """Dynamo would trace a callback if the script calls `backward` in a compiled function."""
+    callback()
+
+
 def call_after_backward(callback: Callable[[], None]) -> None:
     """Call a function when the script's call of `backward` ends, not one that a reentrant checkpoint makes within."""
 
@@ -280,7 +286,7 @@ def call_after_backward(callback: Callable[[], None]) -> None:
         outer = torch._C._current_autograd_node()
         following = [node for node, _ in outer.next_functions if node is not None] if outer else []
         if not following:
-            callback()
+            _call_uncompiled(callback)
             return
 
         # Only a node of the outer pass can ask for the end of that pass.

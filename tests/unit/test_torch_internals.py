@@ -509,6 +509,20 @@ def test_is_profiling():
     assert not is_profiling()
 
 
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch looks at what a compiled function returns
+def test_dynamo_does_not_trace_the_end_of_a_backward_pass():
+    weight = torch.ones(2, requires_grad=True)
+    is_traced = []
+
+    def note():
+        is_traced.append(torch.compiler.is_compiling())
+        weight.grad.mul_(2)
+
+    weight.register_post_accumulate_grad_hook(internals.disable_dynamo(lambda _: internals.call_after_backward(note)))
+    torch.compile(lambda: weight.sum().backward(), backend="eager")()
+    assert is_traced == [False]
+
+
 def private_names(path):
     """Yield the private names that a file imports from PyTorch, or reads from an object other than `self`."""
     for node in ast.walk(ast.parse(path.read_text())):

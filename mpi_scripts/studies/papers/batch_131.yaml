@@ -9,6 +9,7 @@ implementations:
   random_ring: {algorithm: dpsgd, graph: random_ring}
   one_peer: {algorithm: dpsgd, graph: one_peer_exponential}
   delay_by_one: {algorithm: delay_by_one}
+  gossip_Ada_dense: {algorithm: gossip, graph: ada}
 scales: [96]
 seeds: [1, 2, 3]
 learning_rates: [0.008, 0.016]

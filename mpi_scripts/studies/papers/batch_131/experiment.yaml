@@ -14,6 +14,9 @@ implementations:
     graph: one_peer_exponential
   delay_by_one:
     algorithm: delay_by_one
+  gossip_Ada_dense:
+    algorithm: gossip
+    graph: ada
 scales:
 - 96
 seeds:

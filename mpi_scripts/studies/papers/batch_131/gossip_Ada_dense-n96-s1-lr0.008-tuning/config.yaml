@@ -1,0 +1,76 @@
+task: mpi_scripts/studies/papers/small_resnet.py
+model: small_resnet
+graph: ada:k0=95,over=128
+algorithm: dpsgd:gain=true,correct_momentum=auto
+allreduce_backend: horovod
+compression: none
+overlap: false
+group_size: null
+on_failure: abort
+on_divergence: stop
+failures: null
+placement: auto
+norms_every: 0
+probe_every: 0
+log_every: 50
+evaluate_every: 16
+init_from: null
+keep_epochs: false
+elastic: false
+checkpoint_every: null
+merge: false
+epochs: 128
+steps_per_epoch: 0
+n: 96
+seed: 1
+run: runs/batch_131/gossip_Ada_dense-n96-s1-lr0.008-tuning
+device: auto
+progress: none
+data:
+  folder: data/cifar10
+  batch_size: 131
+  accumulation: 1
+  dirichlet: null
+  sharding: static
+  on_failure: deal
+  validation: 0.1
+  workers: 0
+  fraction: null
+  labels: null
+  tier: null
+  test: null
+optimizer:
+  name: sgd
+  momentum: 0.9
+  nesterov: false
+  weight_decay: 0.0005
+  clip_norm: 0.0
+lr:
+  base: 0.008
+  scaling: linear
+  warmup_epochs: 19.2
+  warmup_from: base
+  decay: cosine
+  milestones:
+  - 0.5
+  - 0.75
+  factor: 0.1
+  progress: own
+  on_failure: keep
+clock:
+  compute_time: null
+  stragglers: []
+  link: []
+  ranks_per_node: 1
+  parameters: null
+fit_recipe: true
+fit_to_link: false
+transport: auto
+evaluate: averaged
+keep_checkpoints: 0
+checkpoint_gap: 10.0
+precision: fp32
+channels_last: true
+compile: false
+recipe_version: 3
+extension: null

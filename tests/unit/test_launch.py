@@ -7,11 +7,13 @@ import re
 import shlex
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings, strategies as st
 
+import hvd_gossip
 from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, launcher_of, start
@@ -301,6 +303,31 @@ def test_batch_scripts_start_their_launcher(stubs: dict[str, str], script: str, 
     assert [word for word in expected.split() if word != "…" and word not in words] == []
     if expected.endswith("env …"):
         assert f"PATH={stubs['HVD_GOSSIP_VENV']}/bin:{stubs['PATH']}" in launcher
+
+
+CONTAINER = """
+sleep 100 &
+trap 'kill -0 $! && echo mounted; exit 75' USR1
+echo $$ $!
+wait
+"""
+"""Stands for a container with the program that serves its image."""
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGKILL])
+def test_a_request_to_stop_spares_a_containers_mount_and_other_signals_leave_nothing(number):
+    common = Path(hvd_gossip.__file__).with_name("cli") / "job_scripts/common.sh"
+    command = ["bash", "-c", f'. "{common}"; set +eu; shield_container "$@"', "bash", "sh", "-c", CONTAINER]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0) as rank:
+        rank.stdout.readline()
+        # The shell sets its traps after it has started the container.
+        while not int(re.search(r"SigCgt:\s*(\w+)", Path(f"/proc/{rank.pid}/status").read_text())[1], 16) >> 29 & 1:
+            time.sleep(0.01)
+        os.killpg(rank.pid, number)
+        # The pipe ends only once all processes have.
+        shown, _ = rank.communicate(timeout=30)
+    expected = {signal.SIGUSR1: ("mounted\n", 75), signal.SIGTERM: ("", 143), signal.SIGKILL: ("", -signal.SIGKILL)}
+    assert (shown, rank.returncode) == expected[number]
 
 
 @pytest.mark.parametrize(

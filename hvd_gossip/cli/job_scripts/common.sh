@@ -70,6 +70,28 @@ prepare_hosts() {
   done
 }
 
+# shield_container COMMAND…: run a rank's container in a process group of its own, and give SIGUSR1 only to the rank.
+# mpirun signals whole groups, which ends the program by which Apptainer before 1.4.5 has mounted the image.
+shield_container() {
+  local pid name status
+  set -m
+  "$@" &
+  pid=$!
+  # This reads until the shell has ended, even by SIGKILL.
+  coproc { read -r _; kill -KILL -- "-$pid" 2>/dev/null; }
+  set +m
+  trap 'kill -USR1 "$pid"' USR1
+  # shellcheck disable=SC2064
+  for name in HUP INT TERM USR2 ALRM PWR CONT; do trap "kill -$name -- -$pid" "$name"; done
+  while kill -0 "$pid"; do wait "$pid"; done 2>/dev/null
+  wait "$pid" 2>/dev/null
+  status=$?
+  trap - HUP INT TERM USR1 USR2 ALRM PWR CONT
+  # A fault-tolerant job goes on only without a rank that a signal has ended.
+  [ "$status" -ne 137 ] || kill -KILL $$
+  return "$status"
+}
+
 # start_ranks [PROGRAM…]: start the launcher, pass on the signals that this script receives, and return its status.
 start_ranks() {
   [ $# -gt 0 ] || set -- "${program[@]}"
@@ -80,6 +102,9 @@ start_ranks() {
   [ "${launcher[0]}" != mpirun ] || prepare_hosts
   echo "$(date '+%F %T') ${launcher[*]} $*"
   [ "${launcher[0]}" != mpirun ] || forward_variables
+  if [ "${launcher[0]}" = mpirun ] && [ ${#container[@]} -gt 0 ]; then
+    set -- bash -c "$(declare -f shield_container); shield_container \"\$@\"" bash "$@"
+  fi
   "${launcher[@]}" "$@" &
   pid=$!
   local last_signal=

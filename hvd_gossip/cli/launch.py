@@ -10,6 +10,7 @@ import math
 import os
 import re
 import shutil
+import signal
 import sys
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
@@ -34,7 +35,7 @@ __all__ = [
     "choose_launcher",
     "command_line",
     "hostfile",
-    "is_open_mpi",
+    "killing_signals",
     "launcher_of",
     "prepare_srun",
     "program_words",
@@ -330,16 +331,19 @@ def flags(options: Mapping[str, object]) -> list[str]:
 def start(words: list[str], program: str) -> NoReturn:
     """Run a launcher, and exit with its status; the arguments are those of `check_programs`."""
     check_programs(words, program)
-    if is_open_mpi(words):
-        sys.exit(Supervisor(hides_interrupts=True).run(words))
+    if hidden := killing_signals(words):
+        sys.exit(Supervisor(hidden).run(words))
     # Other launchers pass Ctrl-C on to the ranks, and replace this process so that all signals reach them.
     with writable_temporary_folder():
         os.execvp(words[0], words)
 
 
-def is_open_mpi(words: Sequence[str]) -> bool:
-    """Return whether a command of `command_line` starts Open MPI's launcher."""
-    return launcher_of(words) == "mpirun" and mpirun_kind(mpirun_version(os.environ)) == "Open MPI"
+def killing_signals(words: Sequence[str]) -> tuple[int, ...]:
+    """Return the signals on which a command of `command_line` kills its ranks before they can save."""
+    launcher = launcher_of(words)
+    if launcher == "mpirun" and mpirun_kind(mpirun_version(os.environ)) == "Open MPI":
+        return signal.SIGINT, signal.SIGTERM
+    return (signal.SIGTERM,) if launcher == "srun" else ()
 
 
 def check_programs(words: list[str], program: str) -> None:

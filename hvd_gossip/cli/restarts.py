@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from hvd_gossip.cli.hosts import read_hosts
-from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile, is_open_mpi
+from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile, killing_signals
 from hvd_gossip.cli.supervisor import Supervisor
 from hvd_gossip.membership.hosts import usable_hosts
 from hvd_gossip.membership.messages import FINAL_STATUSES
@@ -51,7 +51,7 @@ def run_with_restarts(
         raise ValueError("--max_restarts needs the number of ranks. Set it with -n.")
     # A job that waits for a rank on a host that hangs would never start again.
     os.environ.setdefault("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", STALL_SHUTDOWN_SECONDS)
-    supervisor = Supervisor(hides_interrupts=is_open_mpi(command(program, ranks)))
+    supervisor = Supervisor(killing_signals(command(program, ranks)))
     for number in range(1, limit + 2):
         status = supervisor.run(command(program, ranks))
         if status in FINAL_STATUSES or supervisor.signal or (status == 0 and goes_on(program)):

@@ -6,8 +6,9 @@ import ctypes
 import os
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
+from pathlib import Path
 from types import FrameType
 
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
@@ -24,16 +25,16 @@ class Supervisor:
     """Runs one command after the other, and passes on the signals that this process gets.
 
     Args:
-        hides_interrupts: Whether the command gets SIGUSR1 in place of Ctrl-C or SIGTERM, and SIGTERM in place of a
-            second one. On either, Open MPI's launcher would kill the ranks before they have saved.
+        hidden: Those of SIGINT and SIGTERM on which the launcher would kill the ranks before they have saved. It gets
+            SIGUSR1 in place of the first one, and SIGTERM in place of a second.
 
     Attributes:
         signal: The last signal, or None.
     """
 
-    def __init__(self, hides_interrupts: bool = False) -> None:
+    def __init__(self, hidden: Collection[int] = ()) -> None:
         self.signal: int | None = None
-        self._hides_interrupts = hides_interrupts
+        self._hidden = hidden
         self._process: subprocess.Popen[bytes] | None = None
         self._early_signals: list[int] = []
         for number in (*STOP_SIGNALS, signal.SIGUSR2):
@@ -42,12 +43,12 @@ class Supervisor:
     def _hand_on(self, number: int, frame: FrameType | None) -> None:
         is_repeated = self.signal == number
         self.signal = number
-        if self._hides_interrupts and number in INTERRUPTS:
+        if number in self._hidden:
             if not is_repeated:
                 message = f"hvd-gossip: stopping the ranks; {INTERRUPTS[number]} again quits without saving.\n"
                 os.write(2, message.encode())
             number = signal.SIGTERM if is_repeated else signal.SIGUSR1
-        elif number == signal.SIGINT:
+        elif number == signal.SIGINT and is_in_foreground():
             # A terminal has sent it to the launcher too.
             return
         if self._process:
@@ -61,7 +62,8 @@ class Supervisor:
         status = STOPPED_STATUS
         if not self.signal:
             with writable_temporary_folder():
-                self._process = subprocess.Popen(words, preexec_fn=partial(prepare_child, self._hides_interrupts))
+                prepare = partial(prepare_child, signal.SIGINT in self._hidden)
+                self._process = subprocess.Popen(words, preexec_fn=prepare)
             # The command already runs before `Popen` returns.
             for number in self._early_signals:
                 self._process.send_signal(number)
@@ -69,6 +71,15 @@ class Supervisor:
         if status and self.signal == signal.SIGINT:
             return 128 + signal.SIGINT
         return status if status >= 0 else 128 - status
+
+
+def is_in_foreground() -> bool:
+    """Return whether a terminal sends Ctrl-C to this process group."""
+    try:
+        with Path("/dev/tty").open() as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False
 
 
 def prepare_child(hides_interrupts: bool) -> None:

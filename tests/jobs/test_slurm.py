@@ -303,12 +303,13 @@ def test_a_users_script_is_requeued_in_an_image_with_its_packages(image, cluster
     check_own_script(inside, ["python"], "einops")
 
 
-def test_launch_passes_ctrl_c_on_through_srun(cluster, tmp_path):
-    loop = f"trap 'echo saved; exit 130' INT; touch {tmp_path}/ready; while :; do sleep 0.1; done"
+@pytest.mark.parametrize(("sent", "received", "status"), [(signal.SIGINT, "INT", 130), (signal.SIGTERM, "USR1", 75)])
+def test_launch_lets_the_ranks_of_srun_save(cluster, tmp_path, sent, received, status):
+    loop = f"trap 'echo saved; exit {status}' {received}; touch {tmp_path}/ready; while :; do sleep 0.1; done"
     process = start(0, "hvd-gossip", "launch", "--launcher", "srun", "-n", "1", "sh", "-c", loop, **cluster)
     slurm.wait_for((tmp_path / "ready").exists, "the rank does not start", LIMIT)
-    process.send_signal(signal.SIGINT)
-    assert (process.communicate(timeout=LIMIT)[0], process.returncode) == ("saved\n", 130)
+    process.send_signal(sent)
+    assert (process.communicate(timeout=LIMIT)[0], process.returncode) == ("saved\n", status)
 
 
 def test_a_canceled_job_does_not_come_back(cluster, submit, finish, gossip_train, tmp_path):

@@ -77,6 +77,40 @@ def test_a_loaded_state_changes_the_engine_in_the_next_step(kind, earlier_steps)
         assert resumed.optimizer.gossip.feedback.summary() == first.optimizer.gossip.feedback.summary()
 
 
+@pytest.mark.ranks(2, 4, reason="the replicas have to differ")
+@pytest.mark.parametrize("earlier", ["local_sgd:period=50", "diloco:period=50"])
+@pytest.mark.parametrize("later", ["mean", "allreduce"])
+def test_loaded_replicas_that_differ_continue_from_their_mean(earlier, later):
+    first = Script(kind=torch.optim.AdamW, algorithm=earlier)
+    first.train(range(4))
+    weights, state = through_a_file((first.model.state_dict(), first.optimizer.state_dict()))
+    resumed = Script(kind=torch.optim.AdamW, algorithm=later, allreduce_backend="mpi")
+    resumed.model.load_state_dict(weights)
+    resumed.optimizer.load_state_dict(through_a_file(state))
+    alone = Script(is_alone=True, kind=torch.optim.AdamW)
+    alone.model.load_state_dict({name: hvd.allreduce(value) for name, value in weights.items()})
+    state["state"] = {key: {k: hvd.allreduce(v) for k, v in own.items()} for key, own in state["state"].items()}
+    alone.optimizer.load_state_dict(state)
+    for script in (resumed, alone):
+        # This gradient is the same for every replica.
+        sum(parameter.sum() for parameter in script.model.parameters()).backward()
+        script.optimizer.step()
+    torch.testing.assert_close(resumed.train(range(5, 8)), alone.train(range(5, 8)))
+
+
+@pytest.mark.ranks(2, 4, reason="the replicas have to differ")
+def test_a_replica_whose_state_was_broadcast_is_not_averaged_with_new_ones():
+    first = Script(algorithm="local_sgd:period=50")
+    expected = hvd.broadcast(first.train(range(4)), 0)
+    resumed = Script(algorithm="mean")
+    if hvd.rank() == 0:
+        resumed.model.load_state_dict(first.model.state_dict())
+        resumed.optimizer.load_state_dict(first.optimizer.state_dict())
+    hvd.broadcast_optimizer_state(resumed.optimizer)
+    resumed.optimizer.param_groups[0]["lr"] = 0
+    assert torch.equal(resumed.train([4]), expected)
+
+
 def test_a_graph_that_is_refused_leaves_the_mean_running():
     script = Script()
     script.train(range(2))

@@ -1,4 +1,4 @@
-"""Gives all ranks the parameters and the optimizer state of one of them."""
+"""Gives all ranks the parameters and the optimizer state of one of them, or their mean."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.kept_weights import find_tensors
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.allreduce import means_
 from hvd_gossip.comm.transport.broadcast import broadcast_
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.torch_internals import tree_map
 
-__all__ = ["copy_replica"]
+__all__ = ["copy_replica", "merge_replicas"]
 
 
 @torch.no_grad()
@@ -36,6 +38,22 @@ def copy_replica(world: World, optimizer: Optimizer, parameters: Sequence[Tensor
     for key in common_keys(world, list(kept)):
         for _, tensor in kept[key]:
             broadcast_(world, tensor, root)
+
+
+@torch.no_grad()
+def merge_replicas(world: World, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
+    """Give all ranks the mean of their parameters if these differ, and that of the optimizer's tensors for them."""
+    if world.is_same(checksums(parameters), "compare the loaded replicas"):
+        return
+    positions = {id(parameter): position for position, parameter in enumerate(parameters)}
+    kept = {
+        (name, positions[id(parameter)]): tensor
+        for name, pairs in find_tensors(optimizer).items()
+        for parameter, tensor in pairs
+        if id(parameter) in positions
+    }
+    tensors = [*parameters, *(kept[key] for key in common_keys(world, list(kept)))]
+    means_(world, [tensor.data for tensor in tensors])
 
 
 def common_keys(world: World, keys: list[Any]) -> list[Any]:

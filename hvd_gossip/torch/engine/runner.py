@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import MeanGradients
+from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import is_named
 from hvd_gossip.algorithms.graph_progress import GraphProgress
@@ -49,6 +49,7 @@ from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.non_finite import FiniteCheck
 from hvd_gossip.torch.engine.pairing import check_unnamed
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
+from hvd_gossip.torch.engine.replica_copy import merge_replicas
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.logs import get_logger
@@ -57,6 +58,8 @@ from hvd_gossip.utils.timer import Blocked, timer
 __all__ = ["OptimizerRunner"]
 
 logger = get_logger(__name__)
+
+WITH_EQUAL_REPLICAS = (Allreduce.name, Fallback.name, MeanGradients.name)
 
 
 class OptimizerRunner:
@@ -122,6 +125,7 @@ class OptimizerRunner:
         self.graph_progress = GraphProgress(mixers.graph, warns=self._world.rank == 0 and self._world.size > 1)
         self._number: int | None = None
         self._has_begun_step = False
+        self._has_loaded_replica = False
         self._loaded: Mapping[str, Any] | None = None
         self._engines: dict[type[Engine], Engine] = {}
         self.parameters = OptimizerParameters(optimizer, names, self._world)
@@ -201,10 +205,18 @@ class OptimizerRunner:
                 # The script may have broadcast the parameters since it wrapped the optimizer.
                 check_unnamed(self._world, self.parameters.tensors, self.parameters.names)
             self.step_count = self.engine.compare_loaded()
+            if self.algorithm.centralized:
+                self._merge_loaded_replicas()
             self.awaits_first_step = False
             if self._world.rank == 0:
                 self.backward_passes.warnings.warn_of_data_parallel(self.parameters.tensors, self._world.size)
         self.engine.rebind()
+
+    def _merge_loaded_replicas(self) -> None:
+        """Continue from the mean if each rank has loaded its replica of a decentralized run. None will come closer."""
+        (count,) = self._world.allreduce_sum([self._has_loaded_replica], "compare the loaded replicas")
+        if count == self._world.size:
+            merge_replicas(self._world, self.optimizer, self.parameters.tensors)
 
     def _check_cuda_graphs(self) -> None:
         if self._world.size > 1 and any(map(accelerator.is_capturing, self.parameters.tensors[:1])):
@@ -466,6 +478,7 @@ class OptimizerRunner:
         """Continue where `state_dict` was taken. A rank may call this alone, so the engine changes only in a step."""
         self.engine.load_state_dict(state)
         self._load_counters(state)
+        self._has_loaded_replica = self.step_count > 0 and state.get("method") not in WITH_EQUAL_REPLICAS
         self.backward_passes.reset(Stage.OWN)
         self.skipped_steps = 0
         self._choice = self._choice.with_state(upgrade_counters(state))
@@ -481,6 +494,8 @@ class OptimizerRunner:
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         """Load only the counters and the algorithm's state."""
         self.engine.load_algorithm_state(state)
+        # The root of a broadcast stands for all ranks.
+        self._has_loaded_replica = False
         self._load_counters(state)
 
     def _load_counters(self, state: Mapping[str, Any]) -> None:

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings, strategies as st
 
-import hvd_gossip
 from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, launcher_of, start
@@ -314,14 +313,19 @@ wait
 """Stands for a container with the program that serves its image."""
 
 
+def has_handler(pid, number):
+    mask = re.search(r"SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_text())[1]
+    return bool(int(mask, 16) & 1 << (number - 1))
+
+
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGKILL])
 def test_a_request_to_stop_spares_a_containers_mount_and_other_signals_leave_nothing(number):
-    common = Path(hvd_gossip.__file__).with_name("cli") / "job_scripts/common.sh"
+    common = SCRIPTS / "common.sh"
     command = ["bash", "-c", f'. "{common}"; set +eu; shield_container "$@"', "bash", "sh", "-c", CONTAINER]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0) as rank:
         rank.stdout.readline()
         # The shell sets its traps after it has started the container.
-        while not int(re.search(r"SigCgt:\s*(\w+)", Path(f"/proc/{rank.pid}/status").read_text())[1], 16) >> 29 & 1:
+        while not has_handler(rank.pid, signal.SIGPWR):
             time.sleep(0.01)
         os.killpg(rank.pid, number)
         # The pipe ends only once all processes have.

@@ -385,6 +385,20 @@ def test_call_before_state_dict_and_create_optimizer_state():
     assert calls == [optimizer]
 
 
+def test_wrap_trainer_checkpoints():
+    transformers = pytest.importorskip("transformers", reason="transformers is not installed")
+    trainer = object.__new__(transformers.Trainer)
+    calls = []
+
+    def note(original, folder):
+        calls.append((original.__name__, folder))
+
+    internals.wrap_trainer_checkpoints(trainer, note, note)
+    trainer._save_optimizer_and_scheduler("saved")
+    trainer._load_optimizer_and_scheduler(None)
+    assert calls == [("_save_optimizer_and_scheduler", "saved"), ("_load_optimizer_and_scheduler", None)]
+
+
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_wrap_checkpoint_loads(tmp_path, monkeypatch):
     @contextmanager

@@ -305,6 +305,18 @@ def test_clipping_by_value_is_refused_on_all_shards(here, mesh, replicated):
         optimizer.step()
 
 
+def test_loaded_replicas_that_differ_continue_from_their_mean(here, mesh, replicated):
+    model, twin = sharded(mesh), sharded(mesh)
+    earlier = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()), algorithm="local_sgd:period=50")
+    train(here, model, earlier, range(4))
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](twin.parameters()), algorithm="mean")
+    twin.load_state_dict(model.state_dict())
+    optimizer.load_state_dict(copy.deepcopy(earlier.state_dict()))
+    optimizer.param_groups[0]["lr"] = 0.0
+    train(here, twin, optimizer, [4])
+    torch.testing.assert_close(values(twin), hvd.allreduce(values(model)))
+
+
 def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkeypatch):
     # Two replicas stay too close for the real limit.
     monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.MAX_EXCESS", 0.002)

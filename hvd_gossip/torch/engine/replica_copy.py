@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.kept_weights import find_tensors
+from hvd_gossip.algorithms.optimizer_state import is_averaged
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.allreduce import means_
 from hvd_gossip.comm.transport.broadcast import broadcast_
@@ -42,7 +43,7 @@ def copy_replica(world: World, optimizer: Optimizer, parameters: Sequence[Tensor
 
 @torch.no_grad()
 def merge_replicas(world: World, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
-    """Give all ranks the mean of their parameters if these differ, and that of the optimizer's tensors for them."""
+    """If the ranks' parameters differ, give all their mean, and that of the optimizer's moments and master weights."""
     if world.is_same(checksums(parameters), "compare the loaded replicas"):
         return
     positions = {id(parameter): position for position, parameter in enumerate(parameters)}
@@ -52,6 +53,10 @@ def merge_replicas(world: World, optimizer: Optimizer, parameters: Sequence[Tens
         for parameter, tensor in pairs
         if id(parameter) in positions
     }
+    for position, parameter in enumerate(parameters):
+        for name, tensor in getattr(optimizer, "state", {}).get(parameter, {}).items():
+            if isinstance(tensor, Tensor) and is_averaged(name, tensor, parameter.shape):
+                kept[str(name), position] = tensor
     tensors = [*parameters, *(kept[key] for key in common_keys(world, list(kept)))]
     means_(world, [tensor.data for tensor in tensors])
 

@@ -8,7 +8,7 @@ from hvd_gossip.algorithms.compatibility import check_options
 
 PERIODIC = ("periodic_gossip", "periodic_global_average", "local_sgd", "gossip_pga", "diloco", "noloco", "dasgd")
 VARIANTS = [
-    "adaptive_groups:bits=auto",
+    "gossip:delay=true",
     "diloco:period=2,delay=1",
     "dpsgd:order=awc",
     "gradient_tracking:order=atc",
@@ -20,7 +20,7 @@ SPECS = [f"{name}:period=2" if name in PERIODIC else name for name in sorted(ALG
 
 def graph_for(spec: str) -> str:
     """Return a graph that meets the requirements of an algorithm, which are no part of the table."""
-    return "auto" if spec.startswith("adaptive_groups") or algorithm(spec).centralized else "ring:weights=lazy"
+    return "auto" if algorithm(spec).centralized else "ring:weights=lazy"
 
 
 def cases(options: list[dict], stride: int, shift: int = 0) -> list[tuple[str, dict]]:

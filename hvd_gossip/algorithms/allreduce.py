@@ -20,7 +20,7 @@ from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.dtypes import INT4, real_rows, sent_dtype
 
-__all__ = ["Allreduce", "Fallback", "MeanGradients"]
+__all__ = ["Allreduce", "MeanGradients"]
 
 
 class Allreduce(Algorithm):
@@ -42,17 +42,15 @@ class Allreduce(Algorithm):
 class MeanGradients(Allreduce):
     """The default of a script. On ranks, `hvd_gossip.mean_gradients` takes the mean, so Horovod is not needed.
 
-    Args:
+    Attributes:
         compression: the format of the gradients, or None.
     """
 
     name = "mean_gradients"
-
-    def __init__(self, compression: torch.dtype | None = None) -> None:
-        self.compression = compression
+    compression: torch.dtype | None = None
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        """Take the mean in the simulator, whose mixer may be that of gossip."""
+        """Take the mean in the simulator."""
         if self.compression is INT4:
             return super().transform_gradient(x, g, local, mixer, state)
         values = list(map(real_rows, g))
@@ -62,9 +60,3 @@ class MeanGradients(Allreduce):
             if mean is not real:
                 real.copy_(mean)
         return state
-
-
-class Fallback(MeanGradients):
-    """What gossip does with an optimizer for which it has no tested rule. It never takes 4 bits."""
-
-    name = "allreduce_fallback"

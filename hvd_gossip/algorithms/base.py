@@ -13,7 +13,6 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
@@ -77,7 +76,6 @@ class Algorithm(ABC):
         name: the algorithm's name in messages and in `ALGORITHMS`.
         centralized: whether its mixer is the exact mean over all replicas instead of a graph.
         asynchronous: whether replicas step at their own pace, which requires an `AsynchronousMixer`.
-        chooses_groups: whether `step` chooses the groups that it averages in, instead of following a graph.
         has_global_momentum: whether the momenta of an asynchronous algorithm decay with the steps of all replicas.
         requirements: what it requires of the mixing matrix W.
         capabilities: which options it supports.
@@ -89,7 +87,6 @@ class Algorithm(ABC):
     name: str = "custom"
     centralized: ClassVar[bool] = False
     asynchronous: ClassVar[bool] = False
-    chooses_groups: ClassVar[bool] = False
     has_global_momentum: bool = False
     requirements: Requirements = Requirements()
     capabilities: Capabilities = Capabilities()
@@ -108,13 +105,6 @@ class Algorithm(ABC):
     def pairing(self, schedule: Schedule) -> Pairing:
         """Return how replicas average in pairs on these graphs, if the method is asynchronous."""
         return Pairing()
-
-    def build_controller(self, cycle: Schedule, prefers_delay: bool = False) -> Controller | None:
-        """Return the controller that decides on the groups of a `GroupCycle`, if the algorithm has `chooses_groups`.
-
-        :meta private:
-        """
-        return None
 
     def round_of(self, step_index: int) -> int:
         """Return the round of the schedule for a step, which is the number of earlier steps that have averaged."""
@@ -178,7 +168,7 @@ class Wrapper(Algorithm):
 
 def uses_graph(algorithm: Algorithm) -> bool:
     """Return whether an algorithm averages on the graph that it is given."""
-    return not (algorithm.centralized or algorithm.chooses_groups or ignores_graph(algorithm))
+    return not (algorithm.centralized or ignores_graph(algorithm))
 
 
 def ignores_graph(algorithm: Algorithm) -> bool:

@@ -16,9 +16,9 @@ import torch
 from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm, ignores_graph
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.registry import GOSSIP, shown_name
+from hvd_gossip.algorithms.gossip import Gossip
+from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.algorithms.streaming import Streaming
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import INT4
 
@@ -162,7 +162,10 @@ def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
     return uses_backend(algorithm, options) and allreduce_backend_of(algorithm, options) == "mpi"
 
 
-OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'gossip' without options.")
+OWN_OPTIONS = (
+    "whose options do not apply on a graph",
+    "Remove one of them, or use algorithm 'gossip' without options.",
+)
 ALL_RANKS = "which averages over all ranks"
 BALANCED = "`data.sharding=balanced`"
 OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
@@ -207,8 +210,8 @@ RULES = (
         "With a sharded model, decentralized methods support only the optimizers of torch.optim, because others may "
         "keep weights that undo the averages. Use one of them, or algorithm='allreduce'.",
     ),
-    Rule(lambda a, o: o.graph and a.chooses_groups, conflict("`graph`", *OWN_GROUPS)),
-    Rule(lambda a, o: o.group_size and a.chooses_groups, conflict("`group_size`", *OWN_GROUPS)),
+    Rule(lambda a, o: o.graph and isinstance(a, Gossip), conflict("`graph`", *OWN_OPTIONS)),
+    Rule(lambda a, o: o.group_size and isinstance(a, Gossip), conflict("`group_size`", *OWN_OPTIONS)),
     Rule(lambda a, o: o.group_size and a.centralized, conflict("`group_size`", ALL_RANKS)),
     Rule(
         lambda a, o: o.group_size and not a.capabilities.supports_groups,
@@ -249,7 +252,6 @@ RULES = (
         "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. Use "
         "'horovod', 'nccl' or 'gloo'.",
     ),
-    Rule(lambda a, o: o.compression and getattr(a, "bits", None), option_conflict("`compression`", "the option bits")),
     Rule(
         lambda a, o: o.compression and not a.capabilities.allows_compression and hasattr(a, "compression"),
         conflict("`compression`", "which rounds changes rather than models", "Use '{name}:compression=bf16'."),
@@ -391,7 +393,7 @@ def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> 
     rules = (rule for rule in RULES if rule.effect in effects and rule.applies(algorithm, options))
     # Users know `local_sgd` by that name, and not by the name of its class.
     typed = shown_name(algorithm.built_from or algorithm.name)
-    name = GOSSIP if typed.startswith(f"{GOSSIP} ") else shown_name(typed.partition(":")[0])
+    name = shown_name(typed.partition(":")[0])
     return [rule.message.format(name=name, options=options) for rule in rules]
 
 
@@ -436,7 +438,7 @@ def runs_in_background(algorithm: Algorithm, options: Options) -> bool:
 
 def is_named(graph: object) -> bool:
     """Return whether the user has chosen a graph."""
-    return not (is_auto(graph) or isinstance(graph, GroupCycle))
+    return not is_auto(graph)
 
 
 def requires_closure(kind: type[torch.optim.Optimizer]) -> bool:

@@ -18,7 +18,7 @@ from hvd_gossip.algorithms.overwrites import tracing
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.utils.tensors import norms
 
-__all__ = ["STARTING_POINT", "KeptWeights", "has_custom_step"]
+__all__ = ["OWN_ATTRIBUTES", "STARTING_POINT", "KeptWeights", "has_custom_step", "tensors_in"]
 
 EXAMINED_STEPS = 20
 """Weights are looked for in so many steps; some optimizers, such as Lookahead, first move them after several."""

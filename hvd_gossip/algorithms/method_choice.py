@@ -5,17 +5,19 @@ The manual's table "Which method runs" states the rule.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups, with_few_bits
-from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import Allreduce, MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.gossip import Gossip
+from hvd_gossip.algorithms.look_ahead import can_look_ahead
 from hvd_gossip.algorithms.registry import GOSSIP, GOSSIP_ON_GRAPH, MEAN, algorithm as build_algorithm
 from hvd_gossip.algorithms.streaming import Streaming
 from hvd_gossip.graphs.registry import AUTO, is_auto
@@ -24,6 +26,7 @@ from hvd_gossip.mixing.dtypes import INT4
 __all__ = [
     "PRECEDENCE",
     "UNCORRECTED",
+    "WITH_EQUAL_REPLICAS",
     "Method",
     "Request",
     "choose_method",
@@ -35,16 +38,9 @@ __all__ = [
 
 UNCORRECTED = "dpsgd:gain=true"
 """Gossip on a graph without the momentum correction, which `fit_to_link` cannot apply."""
-PRECEDENCE = (
-    DPSGD.name,
-    UNCORRECTED,
-    GOSSIP_ON_GRAPH,
-    FEW_BITS,
-    AdaptiveGroups.name,
-    GOSSIP,
-    Fallback.name,
-    MeanGradients.name,
-)
+WITH_EQUAL_REPLICAS = (Allreduce.name, MeanGradients.name)
+"""The stored names of the methods whose replicas are equal after each step."""
+PRECEDENCE = (DPSGD.name, UNCORRECTED, GOSSIP_ON_GRAPH, GOSSIP, MeanGradients.name)
 """What a loaded state can ask for. If the states of ranks differ, all of them take the first of these."""
 
 
@@ -103,9 +99,10 @@ class Method:
         spec: the spec string that a run folder stores. It leaves nothing to choose.
         algorithm: the algorithm of that spec string.
         compression: the format of the exchange: a dtype or None. With "auto", the mean takes 4 bits between nodes.
-        prefers_delay: whether gossip may delay its averages, unless its option `delay` decides.
-        has_feedback: whether the replicas are measured, for the gain or for the size of their groups.
-        shares_clipping: whether each replica steps with its own gradient, but all clip by the factor of their mean.
+        wants_delay: whether gossip without a graph is asked for late steps, by its option `delay` or by default.
+        may_delay: whether it can also take them with this optimizer.
+        has_feedback: whether the replicas are measured for the gain.
+        shares_clipping: whether each replica keeps its own gradient, but all clip by the factor of their mean.
         fills_gradients: whether a parameter that only other replicas have used gets a gradient of zeros, because the
             momentum correction gives this replica a part of their momentum.
     """
@@ -114,7 +111,8 @@ class Method:
     spec: str
     algorithm: Algorithm = field(compare=False)
     compression: Any
-    prefers_delay: bool
+    wants_delay: bool
+    may_delay: bool
     has_feedback: bool
     shares_clipping: bool
     fills_gradients: bool
@@ -135,55 +133,63 @@ def choose_method(
 
     Example:
         >>> choose_method(Request(is_script=True)).spec, choose_method(Request(spans_nodes=True)).spec
-        ('mean', 'adaptive_groups:bits=auto')
+        ('mean', 'gossip')
         >>> choose_method(Request(has_graph=True)).spec, choose_method(Request("dpsgd", has_graph=True)).spec
         ('dpsgd:gain=true,correct_momentum=auto', 'dpsgd')
     """
     spec = choose_spec(request, optimizer, continued)
     compression = None if is_auto(request.compression) else request.compression
-    algorithm = Fallback(compression) if spec is None else build_algorithm(spec)
+    algorithm = build_algorithm(spec)
     if not isinstance(spec, str):
         spec = algorithm.built_from or algorithm.name
-    takes_mean = type(algorithm) is MeanGradients or (algorithm.centralized and compression is INT4)
-    if takes_mean:
-        compression = gradient_format(request, optimizer)
-        algorithm = MeanGradients(None if is_auto(compression) else compression)
+    if algorithm.centralized and compression is INT4 and not isinstance(algorithm, MeanGradients):
+        algorithm = MeanGradients()
+    if isinstance(algorithm, MeanGradients):
+        compression = gradient_format(request, optimizer, algorithm)
+        algorithm = copy.copy(algorithm)
+        algorithm.compression = None if is_auto(compression) else compression
     if request.fit_to_link:
         algorithm = Streaming(algorithm)
     name = request.algorithm if isinstance(request.algorithm, str) else spec
-    if is_auto(name) and takes_mean:
+    if is_auto(name) and type(algorithm) is MeanGradients:
         name = MEAN
     elif is_auto(name):
-        is_gossip = algorithm.chooses_groups or algorithm.centralized or spec == graph_spec(request)
-        name = GOSSIP if is_gossip else spec
+        name = GOSSIP if spec == graph_spec(request) else spec
 
+    wants_delay = isinstance(algorithm, Gossip) and asks_for_delay(request, algorithm, compression)
     is_linear = optimizer is not None and optimizer_kinds.is_linear(optimizer)
     normalizes = optimizer is not None and optimizer_kinds.normalizes(optimizer)
     has_momentum = optimizer is not None and optimizer_kinds.has_momentum(optimizer)
     uses_gain = bool(algorithm.uses_gain) and not algorithm.centralized
     can = algorithm.capabilities
-    steps_together = algorithm.chooses_groups or can.averages_every_step or can.streams
+    steps_together = can.averages_every_step or can.streams
     return Method(
         name=name,
         spec=spec,
         algorithm=algorithm,
         compression=compression,
-        prefers_delay=request.spans_nodes and bool(request.overlap or getattr(algorithm, "bits", None)),
-        has_feedback=algorithm.chooses_groups or (uses_gain and (normalizes or (is_linear and not steps_together))),
-        shares_clipping=uses_gain and is_linear and steps_together,
+        wants_delay=wants_delay,
+        may_delay=wants_delay and (optimizer is None or can_look_ahead(optimizer)),
+        has_feedback=uses_gain and (normalizes or (is_linear and not steps_together)),
+        shares_clipping=isinstance(algorithm, Gossip) or (uses_gain and is_linear and steps_together),
         fills_gradients=can.corrects_momentum and can.averages_every_step and has_momentum,
     )
 
 
-def choose_spec(
-    request: Request, optimizer: torch.optim.Optimizer | None, continued: str | None
-) -> str | Algorithm | None:
-    """Return the algorithm of a request, or None if gossip has to average gradients."""
+def asks_for_delay(request: Request, algorithm: Gossip, compression: Any) -> bool:
+    """Return the option `delay` of gossip, or its default."""
+    if algorithm.delay is not None:
+        return algorithm.delay
+    return request.spans_nodes and (request.overlap or is_auto(compression) or compression is INT4)
+
+
+def choose_spec(request: Request, optimizer: torch.optim.Optimizer | None, continued: str | None) -> str | Algorithm:
+    """Return the algorithm of a request."""
     typed = request.algorithm
     if not (is_auto(typed) or request.is_gossip):
         return typed
     options = typed.partition(":")[2].strip()
-    gossip = f"{AdaptiveGroups.name}:{options}" if options else AdaptiveGroups.name
+    gossip = f"{GOSSIP}:{options}" if options else GOSSIP
     if continued in (DPSGD.name, UNCORRECTED) and not request.is_gossip:
         return continued
     if request.has_graph or request.fit_to_link or (request.is_open and continued == GOSSIP_ON_GRAPH):
@@ -196,14 +202,8 @@ def choose_spec(
 
     if continued is None and request.implies_mean and not hasattr(optimizer, "normalizes_gradients"):
         continued = MeanGradients.name
-    if continued == MeanGradients.name:
-        return MEAN
-    if continued is None:
-        continued = GOSSIP if optimizer is None or optimizer_kinds.has_tested_rule(optimizer) else Fallback.name
-    if continued == Fallback.name:
-        return None
-    has_few_bits = request.spans_nodes if continued == GOSSIP else continued in (FEW_BITS, with_few_bits(gossip))
-    return with_few_bits(gossip) if has_few_bits and is_auto(request.compression) else gossip
+    is_unknown = optimizer is not None and not optimizer_kinds.steps_once(optimizer)
+    return MEAN if continued == MeanGradients.name or is_unknown else gossip
 
 
 def graph_spec(request: Request) -> str:
@@ -211,11 +211,13 @@ def graph_spec(request: Request) -> str:
     return UNCORRECTED if request.fit_to_link else GOSSIP_ON_GRAPH
 
 
-def gradient_format(request: Request, optimizer: torch.optim.Optimizer | None) -> Any:
+def gradient_format(request: Request, optimizer: torch.optim.Optimizer | None, algorithm: MeanGradients) -> Any:
     """Return the compression of the mean."""
     compression = request.compression
     if is_auto(compression) and request.is_simulated:
-        return INT4
+        # Gossip is the default of a simulation, which should match the default of ranks on one node.
+        is_exact = (isinstance(algorithm, Gossip) or request.is_open) and not request.spans_nodes
+        return None if is_exact else INT4
     has_four_bits = is_auto(compression) or compression is INT4
     return None if has_four_bits and optimizer is not None and needs_exact_means(optimizer) else compression
 
@@ -240,7 +242,7 @@ def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None
     method = state.get("method", Allreduce.name)
     if method == Allreduce.name or (method == MeanGradients.name and not request.implies_mean):
         return None
-    if method in (Fallback.name, MeanGradients.name):
+    if method == MeanGradients.name:
         # Frameworks save and load a state before the first step, and the script may still set `normalizes_gradients`.
         return method if state.get("step_count") else None
     if method == DPSGD.name and not request.is_gossip:
@@ -249,7 +251,4 @@ def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None
     if method == GOSSIP_ON_GRAPH or (method == UNCORRECTED and not request.is_gossip):
         return method
     # The replicas of all other methods differ, so they go on gossiping.
-    controller = (state.get("feedback") or {}).get("controller")
-    if not controller or not controller["round"]:
-        return GOSSIP
-    return FEW_BITS if controller.get("rounds") else AdaptiveGroups.name
+    return GOSSIP

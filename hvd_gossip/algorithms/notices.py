@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import torch
 
-from hvd_gossip.algorithms.adaptive_groups import FEW_BITS
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.decentlam import DecentLaM
 from hvd_gossip.algorithms.drift import drives_apart, stable_momentum, tried_rounds
 from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.method_choice import Method, needs_exact_means
+from hvd_gossip.algorithms.registry import GOSSIP
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.registry import is_auto
@@ -18,9 +19,7 @@ from hvd_gossip.mixing.dtypes import INT4
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["check_drift", "describe_method", "how_to_gossip", "missing_rule", "warn_of_short_steps"]
-
-DECLARE_RULE = "set optimizer.normalizes_gradients to whether it normalizes them as Adam does"
+__all__ = ["check_drift", "describe_method", "missing_rule", "warn_of_short_steps"]
 
 
 def describe_method(
@@ -36,38 +35,25 @@ def describe_method(
     """
     algorithm = method.algorithm
     head = f"algorithm {method.name}" + (f" on graph {graph}" if graph else "")
-    if isinstance(algorithm, Fallback):
-        return f"{head}; {describe_fallback(optimizer)}"
-    if isinstance(algorithm, MeanGradients):
-        return f"{head}; {describe_mean(optimizer, method.compression, spans_nodes)}"
-    if bits := getattr(algorithm, "bits", None):
-        head += f", with {bits}-bit averages" if isinstance(bits, int) else ", with a few bits per parameter"
     clauses = [head]
+    if isinstance(algorithm, MeanGradients):
+        clauses.append(describe_mean(optimizer, method.compression, spans_nodes))
+        if method.name.startswith(GOSSIP):
+            clauses.append(describe_delay(method, optimizer))
     if algorithm.uses_gain:
         clauses.append(describe_gain(method, optimizer))
-    elif algorithm.chooses_groups:
-        clauses.append("updates are not scaled")
     if algorithm.capabilities.corrects_momentum and optimizer_kinds.has_momentum(optimizer):
         clauses.append("averages correct the momentum")
-    delay = getattr(algorithm, "delay", None)
-    if algorithm.chooses_groups and (method.prefers_delay if delay is None else delay):
-        clauses.append('averages may arrive one step late (see "How gossip works" in the manual)')
     return "; ".join(clauses)
 
 
-def describe_fallback(optimizer: torch.optim.Optimizer) -> str:
-    """Return a clause that says why gossip averages gradients."""
-    if optimizer_kinds.has_tested_rule(optimizer):
-        reason = f'the loaded state was trained that way (algorithm="{FEW_BITS}" gossips anyway)'
-    else:
-        reason = f"gossip has no tested rule for {type(optimizer).__name__} (to gossip anyway, {DECLARE_RULE})"
-    return f"averaging gradients as Horovod does, since {reason}"
-
-
-def how_to_gossip(optimizer: torch.optim.Optimizer) -> str:
-    """Return advice for a script that wants its replicas to differ."""
-    advice = 'use algorithm="gossip"'
-    return advice if optimizer_kinds.has_tested_rule(optimizer) else f"{advice} and {DECLARE_RULE}"
+def describe_delay(method: Method, optimizer: torch.optim.Optimizer) -> str:
+    """Return a clause that says whether gossip takes late steps."""
+    if method.may_delay:
+        return "the mean may arrive one step late"
+    if method.wants_delay or not isinstance(method.algorithm, Gossip):
+        return f"all steps block, since gossip cannot look ahead with this {type(optimizer).__name__}"
+    return "all steps block"
 
 
 def describe_mean(optimizer: torch.optim.Optimizer, compression: object, spans_nodes: bool) -> str:

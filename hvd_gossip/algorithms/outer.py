@@ -26,19 +26,19 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.drift import drives_apart, stable_momentum, tried_rounds
 from hvd_gossip.algorithms.requirements import Capabilities
-from hvd_gossip.compression import few_bits
+from hvd_gossip.compression import four_bits
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later, overlaps
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, real_rows, round_to, sent_dtype
 from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks
 from hvd_gossip.mixing.kernels.updates import lerp, subtract
+from hvd_gossip.mixing.packed_means import Packed, Place
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number, check_range
 
 __all__ = ["DiLoCo", "NoLoCo"]
 
-PACKED_BITS = 4
 CHECKSUMS = 32_749
 """A prime that is small enough for exact sums of squares."""
 
@@ -50,13 +50,13 @@ class State(NamedTuple):
         outer: theta.
         momentum: m.
         pending_average: a until it is applied, else nothing.
-        sizes: those of the 4-bit format, once it has been used.
+        scales: those of the 4-bit format, once it has been used.
     """
 
     outer: list[Tensor]
     momentum: list[Tensor]
     pending_average: list[Tensor]
-    sizes: list[Tensor]
+    scales: list[Tensor]
 
 
 class OuterOptimizer(Algorithm):
@@ -116,7 +116,7 @@ class OuterOptimizer(Algorithm):
         steps, mu = local.step_index + 1, self.outer_momentum
         if steps % self.period == 0:
             state = state._replace(pending_average=copies(x))
-            self._start_average(mixer, state)
+            self._start_average(mixer, state, steps // self.period)
         if not state.pending_average or steps % self.period != self.delay:
             return state
         finish_later(mixer)
@@ -127,7 +127,7 @@ class OuterOptimizer(Algorithm):
             lerp(b, theta, 1 - self.xi, out=b)
         return state._replace(pending_average=[])
 
-    def _start_average(self, mixer: Mixer, state: State) -> None:
+    def _start_average(self, mixer: Mixer, state: State, number: int) -> None:
         average_later(mixer, Average(state.pending_average, self.is_global), partial(assign, state.pending_average))
 
 
@@ -162,16 +162,16 @@ class DiLoCo(OuterOptimizer):
         spec_string.check_choice("compression", compression, COMPRESSION_DTYPES, owner="algorithm 'diloco'")
         self.compression = compression
 
-    def _start_average(self, mixer: Mixer, state: State) -> None:
-        if self.compression != "none" and differ(mixer, [*state.outer, *state.momentum], state.sizes):
+    def _start_average(self, mixer: Mixer, state: State, number: int) -> None:
+        if self.compression != "none" and differ(mixer, [*state.outer, *state.momentum], state.scales):
             # A mean of changes would never repair that.
             mixer.allreduce_mean([*state.outer, *state.momentum])
-            state.sizes.clear()
+            state.scales.clear()
         if self.compression == "int4":
-            start_packed_average(mixer, state)
+            start_packed_average(mixer, state, number)
             return
         if (dtype := COMPRESSION_DTYPES[self.compression]) is None:
-            super()._start_average(mixer, state)
+            super()._start_average(mixer, state, number)
             return
 
         def add_outer(means: Buffers) -> None:
@@ -183,9 +183,9 @@ class DiLoCo(OuterOptimizer):
         average_later(mixer, Average(rounded, is_global=True), add_outer)
 
 
-def differ(mixer: Mixer, vectors: Buffers, sizes: Buffers) -> bool:
-    """Return whether vectors or sizes differ between replicas. Those of a simulator share their sizes."""
-    sums = [real_rows(vector).view(torch.int32).sum(-1, dtype=torch.int32).cpu() for vector in (*vectors, *sizes)]
+def differ(mixer: Mixer, vectors: Buffers, scales: Buffers) -> bool:
+    """Return whether vectors or scales differ between replicas. Those of a simulator share their scales."""
+    sums = [real_rows(vector).view(torch.int32).sum(-1, dtype=torch.int32).cpu() for vector in (*vectors, *scales)]
     checksum = (torch.stack(torch.broadcast_tensors(*sums)).sum(0) % CHECKSUMS).double()
     moments = torch.stack([checksum, checksum.square()], dim=-1)
     mixer.allreduce_mean([moments])
@@ -194,28 +194,49 @@ def differ(mixer: Mixer, vectors: Buffers, sizes: Buffers) -> bool:
     return bool(mean_square - mean**2 > 0.25 / mixer.size)
 
 
-def start_packed_average(mixer: Mixer, state: State) -> None:
-    """Start DiLoCo's average in the format of few-bit averages. The first one begins with an exact mean."""
+class PackedChanges(Packed):
+    """Changes of the model in the format of the 4-bit mean, without its error feedback."""
+
+    def __init__(self, changes: Buffers, scales: Buffers) -> None:
+        self._scales = scales
+        vectors = []
+        for change, own in zip(changes, scales, strict=True):
+            rows = [four_bits.pack(row, no_errors(own), own)[0] for row in torch.atleast_2d(change)]
+            vectors.append(torch.stack(rows).squeeze(0))
+        super().__init__(vectors, four_bits.BLOCK_BYTES, "the parameters")
+
+    def sum(self, parts: Tensor, factor: float, place: Place) -> Tensor:
+        # MPI sums in main memory, and a transport may have added blocks of zeros at the end.
+        scales = self._scales[place.vector][place.first_block * BLOCK :][: parts.shape[1] // self.block_bytes * BLOCK]
+        scales = scales.to(parts.device)
+        length = len(scales) // BLOCK * self.block_bytes
+        total = parts.new_zeros(parts.shape[1])
+        if length:
+            four_bits.add_up(parts[:, :length].contiguous(), factor, no_errors(scales), scales, out=total[:length])
+        return total
+
+
+def no_errors(scales: Tensor) -> Tensor:
+    return torch.zeros_like(scales, dtype=torch.bfloat16)
+
+
+def start_packed_average(mixer: Mixer, state: State, number: int) -> None:
+    """Start DiLoCo's average with this number in 4 bits. The first one begins with an exact mean."""
     pairs = [(real_rows(a), real_rows(theta)) for a, theta in zip(state.pending_average, state.outer, strict=True)]
     changes = [subtract(a, theta, out=a) for a, theta in pairs]
-    # Sizes that were carried over to other buffers have the dtype of the parameters, and are measured again.
+    # Scales that were carried over to other buffers have the dtype of the parameters, and are measured again.
     expected = [(count_blocks(change.shape[-1]) * BLOCK, torch.int16) for change in changes]
-    if [(len(sizes), sizes.dtype) for sizes in state.sizes] != expected:
-        # What is rounded away is lost here, so the sizes have to be right from the start.
+    if [(len(scales), scales.dtype) for scales in state.scales] != expected:
+        # What is rounded away is lost here, so the scales have to be right from the start.
         magnitudes = [change.abs() for change in changes]
         mixer.allreduce_mean(magnitudes)
-        state.sizes[:] = [few_bits.first_sizes(torch.atleast_2d(vector)[0]) for vector in magnitudes]
-    sources = []
-    for change, sizes in zip(map(torch.atleast_2d, changes), state.sizes, strict=True):
-        source = few_bits.Source(change, few_bits.new_packed(len(change), sizes, PACKED_BITS), sizes)
-        few_bits.pack(source, PACKED_BITS)
-        sources.append(source)
+        state.scales[:] = [four_bits.sizes_of(torch.atleast_2d(vector)[0]) for vector in magnitudes]
 
     def add_outer(means: Buffers) -> None:
-        for (a, theta), mean, sizes in zip(pairs, means, state.sizes, strict=True):
-            a.copy_(theta + few_bits.unpack(mean[None], sizes, PACKED_BITS, learns=True)[0, : a.shape[-1]])
+        for (a, theta), mean, scales in zip(pairs, means, state.scales, strict=True):
+            a.copy_(theta + four_bits.unpack(mean, scales, age=number)[: a.shape[-1]])
 
-    packed = few_bits.PackedDifferences([source.packed.squeeze(0) for source in sources], PACKED_BITS, state.sizes)
+    packed = PackedChanges(changes, state.scales)
     mixer.start_packed(packed, in_background=overlaps(mixer, Average(state.pending_average))).then(add_outer)
 
 

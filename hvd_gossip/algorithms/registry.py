@@ -6,10 +6,9 @@ import inspect
 from collections.abc import Callable
 
 from hvd_gossip.algorithms.a2cid2 import A2CiD2
-from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.adaptive_period import AdaptivePeriod
 from hvd_gossip.algorithms.adpsgd import ADPSGD
-from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import Allreduce, MeanGradients
 from hvd_gossip.algorithms.average_state import AverageState
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.choco import Choco
@@ -21,6 +20,7 @@ from hvd_gossip.algorithms.delayed import Delayed
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.dsgd_ac import DSGDAC
 from hvd_gossip.algorithms.exact_diffusion import ExactDiffusion
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.gradient_tracking import GradientTracking
 from hvd_gossip.algorithms.outer import DiLoCo, NoLoCo
 from hvd_gossip.algorithms.periodic import PeriodicGlobalAverage, PeriodicGossip
@@ -34,16 +34,10 @@ from hvd_gossip.utils.option_checks import check_flag, check_integer
 
 __all__ = ["ALGORITHMS", "GOSSIP", "GOSSIP_ON_GRAPH", "MEAN", "algorithm", "shown_name"]
 
-GOSSIP = "gossip"
+GOSSIP = Gossip.name
 MEAN = "mean"
 GOSSIP_ON_GRAPH = "dpsgd:gain=true,correct_momentum=auto"
-SHOWN_NAMES = {
-    AdaptiveGroups.name: GOSSIP,
-    FEW_BITS: f"{GOSSIP} in few bits",
-    GOSSIP_ON_GRAPH: GOSSIP,
-    Fallback.name: GOSSIP,
-    MeanGradients.name: MEAN,
-}
+SHOWN_NAMES = {GOSSIP_ON_GRAPH: GOSSIP, MeanGradients.name: MEAN}
 
 
 def shown_name(spec: str) -> str:
@@ -78,7 +72,6 @@ def gossip_pga(period: int = 6, order: str = "atc") -> Algorithm:
 
 ALGORITHMS: dict[str, Callable[..., Algorithm]] = {
     "a2cid2": A2CiD2,
-    "adaptive_groups": AdaptiveGroups,
     "adaptive_period": AdaptivePeriod,
     "adpsgd": ADPSGD,
     "allreduce": Allreduce,
@@ -112,7 +105,7 @@ def algorithm(name: str | Algorithm) -> Algorithm:
     Args:
         name: a spec string such as `"dpsgd"` or `"dpsgd:order=awc"`, or an `Algorithm`, which is returned unchanged.
             Every algorithm accepts the option `gain` (see `Algorithm.uses_gain`). "auto" and "gossip" select
-            "adaptive_groups", and "gossip" passes its options on. "mean" selects the 4-bit mean.
+            gossip without a graph, and "mean" the 4-bit mean.
 
     Raises:
         ValueError: the name, an option or a value is invalid.
@@ -134,9 +127,9 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         raise ValueError(f"algorithm {name!r}: {key} takes no options. Gossip does, as in '{GOSSIP}:tolerance=0.03'.")
     spec = name
     if key in (AUTO, GOSSIP):
-        spec = AdaptiveGroups.name + name.strip().removeprefix(key)
-        key = AdaptiveGroups.name
-    builders = {**ALGORITHMS, GOSSIP: AdaptiveGroups, MEAN: MeanGradients}
+        spec = GOSSIP + name.strip().removeprefix(key)
+        key = GOSSIP
+    builders = {**ALGORITHMS, GOSSIP: Gossip, MEAN: MeanGradients}
     spec_string.check_choice("algorithm", key, builders)
     gain = options.pop("gain", None) if "gain" not in inspect.signature(builders[key]).parameters else None
     built: Algorithm = spec_string.make("algorithm", spec, builders[key], key, options, also=("gain",))

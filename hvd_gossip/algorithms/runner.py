@@ -17,8 +17,6 @@ from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
 from hvd_gossip.graphs import Schedule, Topology, schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
@@ -30,12 +28,9 @@ __all__ = ["ConstantFeedback", "Runner", "prepare_schedule"]
 class ConstantFeedback:
     """What a script reads from `feedback` if nothing has to be measured. It is false."""
 
-    group_size: int | None
     excess_loss: float = 0.0
     gain: float = 1.0
-    period: int = 1
     is_delayed: bool = False
-    bits: int | None = None
 
     def __bool__(self) -> bool:
         return False
@@ -56,9 +51,7 @@ class Runner(ABC):
         step_count: the number of steps so far.
         epoch: the epoch that the user has set, for graphs that change with it.
         observers: functions that are called in each step, between the local update and the average that follows.
-        feedback: has the current `group_size`, `period`, `gain` and `excess_loss`. It is None with a single replica,
-            and for algorithms without the gain. If gradients are averaged, or the optimizer needs no gain, it has
-            constant values and is false.
+        gain_loop: measures the replicas and applies the gain, or is None if the method needs neither.
     """
 
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
@@ -68,7 +61,7 @@ class Runner(ABC):
         self.step_count = 0
         self.epoch = 0
         self.observers: list[Callable[[], None]] = []
-        self.feedback: Feedback | None = None
+        self.gain_loop: Feedback | None = None
         self._state = AlgorithmState()
         self._correction = MomentumCorrection()
         self._past_traffic = Traffic()
@@ -100,21 +93,26 @@ class Runner(ABC):
         return self.mixer
 
     @property
-    def may_delay(self) -> bool:
-        """Whether a step may leave its average to the next one."""
-        return self.algorithm.capabilities.delays_average or bool(self.feedback and self.feedback.may_delay)
+    def feedback(self) -> Any:
+        """Has the current `gain`, `excess_loss` and `is_delayed`.
+
+        It is None with a single replica, and for algorithms without the gain. If nothing has to be measured, it has
+        constant values and is false.
+        """
+        is_monitored = isinstance(self.algorithm, MeanGradients) or self.algorithm.uses_gain
+        return self.gain_loop or (ConstantFeedback() if is_monitored else None)
 
     @property
     def traffic(self) -> Traffic:
         """What this process has sent so far."""
         traffic = self.mixer.traffic.plus(self._past_traffic)
-        return traffic.plus(self.feedback.traffic) if self.feedback else traffic
+        return traffic.plus(self.gain_loop.traffic) if self.gain_loop else traffic
 
     def begin_step(self) -> None:
         """Create or restore the algorithm's state if there is none, and select the graph of this step."""
         if not self._state.is_created:
             self._state.create(self.algorithm, self.buffers)
-        if not (self.algorithm.chooses_groups or isinstance(self.algorithm, MeanGradients)):
+        if not isinstance(self.algorithm, MeanGradients):
             self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
     def transform_gradient(self, g: Buffers) -> None:
@@ -135,16 +133,16 @@ class Runner(ABC):
             self._correction.set_round(self._schedule(), self.algorithm.round_of(self.step_count), self.epoch)
             local = replace(local, correction=self._correction)
         mixer = mixer or self.algorithm_mixer
-        if self.feedback:
-            self.feedback.begin_step(local.blocks, self._mixer_of_squares(mixer))
+        if self.gain_loop:
+            self.gain_loop.begin_step(local.blocks, self._mixer_of_squares(mixer))
         state = self.algorithm.step(self.buffers, local, mixer, self._state.value)
         if state is None and self._state.value is not None:
             raise ValueError(f"The `step` of algorithm {self.algorithm.name!r} returned None. Return its new state.")
         self._state.value = state
         self.step_count += 1
-        if self.feedback:
-            self.feedback.start_squares()
-            self.feedback.end_step()
+        if self.gain_loop:
+            self.gain_loop.start_squares()
+            self.gain_loop.end_step()
 
     def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
         """Return the mixer for shared second moments, given that of the algorithm."""
@@ -163,29 +161,20 @@ class Runner(ABC):
         algorithm = method.algorithm if self.mixer.size > 1 else Solo()
         if self._state.is_created and algorithm.capabilities != self.algorithm.capabilities:
             self.reset_state()
-        if self.feedback:
-            self._past_traffic = self._past_traffic.plus(self.feedback.traffic)
-            self.feedback.traffic = Traffic()
+        if self.gain_loop:
+            self._past_traffic = self._past_traffic.plus(self.gain_loop.traffic)
+            self.gain_loop.traffic = Traffic()
         if feedback:
-            feedback.follow(algorithm, algorithm.build_controller(self._schedule(), method.prefers_delay))
+            feedback.follow(algorithm.capabilities)
         self.requested_algorithm = method.algorithm
         self.algorithm = algorithm
-        self.feedback = feedback
-        self._show_constant_feedback()
-
-    def _show_constant_feedback(self) -> None:
-        """Let scripts that monitor gossip or the gain read `feedback` if nothing is measured too."""
-        if isinstance(self.algorithm, MeanGradients):
-            self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size))
-        elif self.algorithm.uses_gain and not self.feedback:
-            self.feedback = cast("Feedback", ConstantFeedback(None))
+        self.gain_loop = feedback
 
     def replace_mixer(self, mixer: Mixer) -> None:
         """Average with another mixer from now on, and reset the algorithm's state."""
         self._past_traffic = self._past_traffic.plus(self.mixer.traffic)
         self.mixer = mixer
         self.reset_state()
-        self._show_constant_feedback()
 
     def reset_state(self, packed: Any = None) -> None:
         """Drop the algorithm's state. The next step starts with a new one, or with a saved one."""
@@ -217,6 +206,4 @@ def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: 
         ValueError: the graph does not fit the number of replicas or the algorithm.
     """
     check_options(algorithm, Options(graph=is_named(graph)))
-    if algorithm.chooses_groups and is_auto(graph):
-        return GroupCycle([0] * n)
     return algorithm.prepare(schedule(graph, n))

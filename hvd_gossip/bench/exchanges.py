@@ -22,7 +22,6 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.graphs import Topology, schedule
-from hvd_gossip.graphs.families.group_cycle import CYCLE_LENGTHS, GroupCycle
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -49,7 +48,6 @@ def exchanges(
     yield allreduce(world, shapes)
     if world.latency and chunk_bytes(world) <= EAGER_BYTES:
         yield from global_averages(world, shapes)
-        yield from group_averages(world, shapes, paths)
     if horovod_transport.installed():
         yield horovod(world, shapes)
     for graph, path, compression in itertools.product(graphs, paths, compressions):
@@ -70,41 +68,6 @@ def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Cand
     if start_gloo(world):
         yield Candidate("Gloo allreduce", gloo)
     yield Candidate("our global average", lambda: mean_(world, buffer))
-
-
-def group_averages(world: World, shapes: Sequence[torch.Size], paths: Sequence[str]) -> Iterator[Candidate]:
-    """Yield an average in groups of nodes for each size of a `GroupCycle`, by MPI and, if asked for, by Gloo."""
-    cycle = GroupCycle(world.nodes())
-    backends = ["mpi", "gloo"] if "gloo" in paths else ["mpi"]
-    for level, backend in itertools.product(range(len(cycle.sizes)), backends):
-        yield group_average(world, shapes, cycle, level, backend)
-
-
-def group_average(world: World, shapes: Sequence[torch.Size], cycle: GroupCycle, level: int, backend: str) -> Candidate:
-    """Return the average in groups of one size; it reports what leaves a node, for a comparison with its link."""
-    buffer = ones(shapes)
-    choice = TransportChoice(world, backend)
-    choice.follow([buffer])
-    mixer = NeighborMixer(world, cycle, choice=choice)
-    # A training run builds the communicators and connections of a cycle once, so they are not timed.
-    for index in range(max(CYCLE_LENGTHS)):
-        mixer.set_partition(index, level)
-        mixer.mix([torch.ones(world.size)])
-    first = cycle.partition(0, level)
-    nodes = getattr(first, "between", first).degree + 1
-    rounds = 0
-
-    def run() -> None:
-        nonlocal rounds
-        mixer.set_partition(rounds, level)
-        mixer.mix([buffer])
-        rounds += 1
-
-    def sent() -> tuple[int, int, int]:
-        phases = 2 if nodes > 2 else 1
-        return rounds * 2 * (nodes - 1) * buffer.nbytes // nodes, mixer.traffic.messages, rounds * phases
-
-    return Candidate(f"groups of {nodes} nodes{', gloo' if backend == 'gloo' else ''}", run, sent, mixer.free)
 
 
 def horovod(world: World, shapes: Sequence[torch.Size]) -> Candidate:

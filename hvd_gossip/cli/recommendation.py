@@ -183,7 +183,7 @@ def assumptions(arguments: Any) -> str:
         + " (assumed: ResNet50)" * (arguments.parameters is None),
     ]
     if arguments.delayed_part is not None:
-        parts.append(f"gossip delays {100 * arguments.delayed_part:.0f} % of its averages between nodes, as recorded")
+        parts.append(f"{100 * arguments.delayed_part:.0f} % of gossip's steps between nodes are late, as recorded")
     return "; ".join(parts)
 
 
@@ -228,7 +228,7 @@ def method_table(methods: list[Method]) -> Table:
     caption = None
     if any(len(_step_range(method)) > 1 for method in methods):
         caption = (
-            "The fraction of gossip's averages that overlap with the next step depends on the task, and can be 0. "
+            "The fraction of gossip's steps that are late, and hide their exchange, depends on the task, and can be 0. "
             "So gossip is ranked by the longer time. Pass a run with --runs to use its recorded fraction.\n"
         )
     return terminal_table(rows, title, caption, wrapped=["options"])
@@ -287,7 +287,7 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
         lines = ["best: PyTorch's DistributedDataParallel with its bf16_compress_hook"]
     elif methods[0].name == FOUR_BITS:
         lines = ["best: hvd.DistributedOptimizer without arguments, or DDP with hvd_gossip.ddp.int4_hook"]
-        lines.append("  If step times vary between ranks, gossip can be faster.")
+        lines.append("  Gossip can be faster if enough of its steps are late.")
     elif methods[0].name != GOSSIP:
         lines.append("  Tune its learning rate, and train for as many more steps as the first table says.")
     fastest = min(methods, key=lambda method: method.cost)

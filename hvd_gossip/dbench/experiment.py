@@ -19,6 +19,7 @@ from typing import Any, Literal, NamedTuple
 
 from jsonargparse.typing import NonNegativeInt, PositiveFloat
 
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.dbench import budgets
 from hvd_gossip.graphs.registry import AUTO
@@ -260,7 +261,7 @@ def stored_algorithm(options: Mapping[str, Any], parent: Path, name: str) -> str
     if stored is None and request.is_open and options.get("compression") != "int4":
         stored = default_algorithm(parent)
     method = choose_method(request, continued=stored)
-    return None if method.algorithm.chooses_groups or method == choose_method(request) else method.spec
+    return None if isinstance(method.algorithm, Gossip) or method == choose_method(request) else method.spec
 
 
 @lru_cache(maxsize=4096)

@@ -10,14 +10,15 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import ADAPTIVE_TRAFFIC, TRAFFIC_OPTIONS, step_costs
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_link, parse_links
-from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.clocks import hides_a_tenth
+from hvd_gossip.migrations.runs import is_adaptive_groups
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
@@ -95,6 +96,8 @@ def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
     try:
         if run.config["failures"]:
             raise ValueError("the clock does not model failures")
+        if is_adaptive_groups(name):
+            raise ValueError("this method no longer exists")
         config = timed_options(run)
         name = run.label
         if not (parameters := run.info.get("parameters")):
@@ -119,12 +122,12 @@ def doubts(run: Run, config: TrainConfig) -> Iterator[str]:
     if run.config["data"]["sharding"] == "balanced":
         yield "retimed with equal batches, because balanced ones are not modeled"
     # A run that sets its delay imitates a certain machine on purpose.
-    if isinstance(method, AdaptiveGroups) and method.delay is None and config.compression == "none":
+    if isinstance(method, Gossip) and method.delay is None:
         spans_nodes = config.clock.spans_nodes(run.config["n"])
-        if spans_nodes and method.bits is None:
-            yield "retimed as it was trained, but this machine would take few-bit averages"
-        elif not spans_nodes and is_auto(method.bits):
-            yield "retimed as it was trained, but this machine would take exact averages"
+        if spans_nodes and config.compression == "none":
+            yield "retimed as it was trained, but this machine would take 4 bits and late steps"
+        elif not spans_nodes and any(record.get("delayed_part") for record in run.records):
+            yield "retimed as it was trained, but this machine would take exact, blocking steps"
 
 
 def changed_clock(recorded: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -160,12 +163,12 @@ def measured_compute(runs: Sequence[Run]) -> float | None:
 
 
 def delayed_part(runs: Sequence[Run]) -> float | None:
-    """Return the fraction of its steps in which few-bit gossip has delayed the average, or None if no run tells."""
+    """Return the fraction of its steps that gossip has taken late between nodes, or None if no run tells."""
     steps = 0.0
     delayed = 0.0
     for run in runs:
         for record, count in zip(run.records, run.steps.tolist(), strict=True):
-            if record.get("bits") and "delayed_part" in record:
+            if run.has_four_bits and "delayed_part" in record:
                 steps += count
                 delayed += count * record["delayed_part"]
     return delayed / steps if steps else None
@@ -199,9 +202,8 @@ def timed_options(run: Run) -> TrainConfig:
         options["optimizer"].name = run.info.get("closest_optimizer")
     options["clock"] = clock_of(run)
     config = TrainConfig(**options)
-    config = configuration.with_method(
-        config, choose_method(configuration.request_of(config)._replace(is_simulated=True))
-    )
+    request = configuration.request_of(config)._replace(is_simulated=True, spans_nodes=run.has_four_bits)
+    config = configuration.with_method(config, choose_method(request))
     # A baseline may have been given the graph of its experiment, which need not be registered.
     return config if uses_graph(algorithm(config.algorithm)) else dataclasses.replace(config, graph=AUTO)
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.registry import shown_name
+from hvd_gossip.algorithms.registry import GOSSIP, MEAN, shown_name
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import config as configuration, norms
@@ -79,7 +79,7 @@ class Run:
     def label(self) -> str:
         """The algorithm with its graph, or with what carries an allreduce, which has no graph."""
         name, is_simulated = self.config["algorithm"], self.info.get("simulated")
-        if self.has_four_bits:
+        if self.has_four_bits and self.centralized:
             return f"{name} in 4 bits (simulated)" if is_simulated else f"{name} in 4 bits"
         if self.centralized:
             backend = self.info.get("allreduce_backend", self.config["allreduce_backend"])
@@ -109,7 +109,7 @@ class Run:
         try:
             return MethodTraits.of(algorithm(self.config["algorithm"]))
         except ValueError:
-            # A user's algorithm must not become the baseline by a guess. Only one that chooses groups stores "auto".
+            # A user's algorithm must not become the baseline by a guess. Only `adaptive_groups` stored "auto".
             has_graph = self.config["graph"] != AUTO
             return MethodTraits(centralized=False, has_graph=has_graph, chooses_groups=not has_graph)
 
@@ -130,13 +130,14 @@ class Run:
 
     @property
     def has_four_bits(self) -> bool:
-        """Whether the algorithm is an allreduce of gradients in 4 bits."""
+        """Whether the algorithm averages gradients in 4 bits."""
         compression = self.config.get("compression")
-        return compression == "int4" or (compression == "auto" and self.config.get("algorithm") == "mean")
+        name = str(self.config.get("algorithm")).partition(":")[0]
+        return compression == "int4" or (compression == "auto" and name in (MEAN, GOSSIP))
 
     @property
-    def adapts_groups(self) -> bool:
-        """Whether the algorithm chooses its own groups, and has no graph."""
+    def is_gossip(self) -> bool:
+        """Whether the algorithm is gossip without a graph, or `adaptive_groups` in a run of an earlier release."""
         return self._traits.chooses_groups
 
     @property

@@ -5,27 +5,23 @@ The simulator and its clock take a few steps of a tiny model, whose messages are
 
 from __future__ import annotations
 
-import bisect
 import dataclasses
 import math
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 
-from hvd_gossip.algorithms import Algorithm, algorithm
+from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS
-from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN
-from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, INT4
 from hvd_gossip.sim import Simulator
@@ -78,8 +74,7 @@ def step_costs(
         config: of the run, with its replicas and epochs.
         parameters: of its model, where the clock names no others.
         steps_per_epoch: of the run.
-        records: of its epochs, which tell the groups, bits and delays that gossip has chosen. Without them, each of
-            its steps counts as a blocking average of all replicas with the most bits that it may choose.
+        records: of its epochs, which tell how many steps of gossip were late. Without them, all count as blocking.
 
     Raises:
         ValueError: the traffic is known only after training, or the graph cannot be built.
@@ -98,9 +93,9 @@ def step_costs(
         if has_constant_times(config) and not method.asynchronous:
             # Only the graph can depend on the seed then, so runs with equal graphs share their measurements.
             config.seed = 0
-        if isinstance(graph, GroupCycle):
-            numbered = enumerate(records) if records else ((epoch, {}) for epoch in epochs)
-            return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in numbered]
+        if isinstance(method, Gossip):
+            parts = [record.get("delayed_part", 0.0) for record in records] or [0.0] * len(epochs)
+            return [gossip_cost(config, method, graph, part) for part in parts]
         thins_out = ADA in config.graph and not method.centralized
         is_static = thins_out or graph.period == 1 or not uses_graph(method)
         run_key = repr((config, fingerprint(graph)))
@@ -129,42 +124,18 @@ def has_constant_times(config: TrainConfig) -> bool:
     return (config.clock.compute_time or "constant").startswith("constant") and not config.clock.stragglers
 
 
-def gossip_cost(
-    config: TrainConfig, method: Algorithm, cycle: GroupCycle, record: Mapping[str, Any], steps: int, epoch: int
-) -> StepCost:
-    """Return the mean cost of gossip's steps in an epoch, as a mixture of the settings that its record shows."""
-    # The squared gradients are delayed after this number of averages.
-    earlier = BLOCKING_ROUNDS if 1 + (epoch + 0.5) * steps >= BLOCKING_ROUNDS else 1
+def gossip_cost(config: TrainConfig, method: Algorithm, graph: Schedule, delayed_part: float) -> StepCost:
+    """Return the mean cost of gossip's steps, of which some fraction is late."""
 
-    def cost(size: int, bits: int, is_delayed: bool) -> StepCost:
-        # A size of 1 stands for no average, as on the lowest rung of a very long period.
-        level = bisect.bisect_left(cycle.sizes, size) if size > 1 else -16
-        spec = f"adaptive_groups:max_period=65536,delay={'delayed_part' in record},gain={method.uses_gain}".lower()
-        fixed = dataclasses.replace(config, algorithm=f"{spec},bits={bits}" if bits else spec)
-        state = {"round": earlier, "level": level, "max_run": UNLIMITED_RUN * is_delayed, "rounds": bool(bits)}
-        key = repr((fixed, state)), 0
+    def cost(is_late: bool) -> np.ndarray:
+        fixed = dataclasses.replace(config, algorithm=f"gossip:tolerance=1e30,delay={is_late}".lower())
+        key = repr(fixed), 0
         if key not in _measured:
-            _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, size == cycle.n, 0, 0, state)
-        return _measured[key]
+            _measured[key] = measure(fixed, method, graph, True, 0, 0, is_late)
+        return np.array(_measured[key])
 
-    asked = getattr(method, "bits", None)
-    mean_bits = record.get("bits") or (max(AUTOMATIC_BITS) if isinstance(asked, str) else asked or 0)
-    fewer_bits, larger_part = divmod(mean_bits, 1)
-    widths = {int(fewer_bits): 1 - larger_part, int(fewer_bits) + 1: larger_part}
-    sizes = {int(size): count for size, count in (record.get("group_steps") or {cycle.n: steps}).items()}
-    averages = sum(count for size, count in sizes.items() if size > 1)
-    delayed_part = record.get("delayed_part", 0) * sum(sizes.values()) / max(1, averages)
-    delays = {False: 1 - delayed_part, True: delayed_part}
-    weights = {
-        (size, bits, late): sizes[size] * widths[bits] * delays[late]
-        for size, bits, late in product(sizes, widths, delays)
-    }
-    mean = np.sum([np.multiply(weight, cost(*setting)) for setting, weight in weights.items() if weight], axis=0)
-    mean /= sum(weights.values())
-    if mean_bits and epoch == 0:
-        # Few-bit averages begin with an exact one, which costs as much as about ten of them.
-        mean += (cost(cycle.n, 0, False) - mean) / steps
-    return StepCost(*mean.tolist())
+    blocking = cost(False)
+    return StepCost(*(blocking + delayed_part * (cost(delayed_part > 0) - blocking)).tolist())
 
 
 def measure(
@@ -174,9 +145,9 @@ def measure(
     is_static: bool,
     epoch: int,
     step: int,
-    controller: Mapping[str, Any] | None = None,
+    is_late: bool = False,
 ) -> StepCost:
-    """Return the mean cost of whole periods of steps from about this one on; gossip keeps this controller state."""
+    """Return the mean cost of whole periods of steps from about this one on. With `is_late`, gossip never blocks."""
     n, period = config.n or 1, period_of(method)
     is_steady = is_static and has_constant_times(config) and not method.asynchronous
     steps = period * math.ceil((STEADY_STEPS if is_steady else MIN_STEPS) / period)
@@ -194,7 +165,7 @@ def measure(
         n,
         lambda parameters: create_optimizer(optimizer, parameters, 1e-6),
         lambda model, inputs: model(inputs).square().mean(),
-        graph=graph,
+        graph=AUTO if method.centralized else graph,
         algorithm=config.algorithm,
         compression=None if method.centralized and not has_four_bits else compression,
         group_size=None if config.group_size is None else int(config.group_size),
@@ -204,11 +175,9 @@ def measure(
     )
     sim.skip_graph_checks()
     sim.epoch, sim.step_count = epoch, step - step % period
-    if sim.feedback:
-        # Measurements would change the plan, and are negligible only beside a real model.
-        sim.feedback.state.due = sys.maxsize
-        if sim.feedback.controller:
-            sim.feedback.controller.load_state_dict(controller)
+    if sim.gain_loop:
+        # Measurements are negligible only beside a real model.
+        sim.gain_loop.state.due = sys.maxsize
     if method.asynchronous:
         events = event_simulator(sim, config, lambda rank: (inputs[rank],))
         events.run(steps * n)
@@ -221,8 +190,11 @@ def measure(
                 sim.step((inputs,))
         return np.array([sim.traffic.bytes / WIDTH, clock.seconds])
 
+    if is_late:
+        take(1)
+        sim.feedback.skip_slow_start()
     # An average that arrives late is waited for in the next period, and the first packed mean has more bits.
-    warmup = 2 if controller else period if method.capabilities.averages_later or has_four_bits else 0
+    warmup = 2 if is_late else period if method.capabilities.averages_later or has_four_bits else 0
     before = take(steps if is_steady else warmup)
     sent, seconds = ((take(steps) - before) / steps).tolist()
     # The simulator rounds no gradients to float16, which ranks do.

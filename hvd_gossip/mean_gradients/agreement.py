@@ -213,6 +213,7 @@ class Agreement:
     Attributes:
         reducer: takes the means.
         edits: checks what the script does to the gradients.
+        find_forbidden_edit: returns a parameter whose gradient was edited in a way that the method does not allow.
     """
 
     def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork, factor: int) -> None:
@@ -222,6 +223,7 @@ class Agreement:
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network, partial(Rounds, world, network))
         self.edits = EditCheck(self.reducer.buckets, self._ranks)
+        self.find_forbidden_edit = self.edits.find_harmful_edit
         self._edited: Tensor | None = None
         self._has_edited_apart = False
         self._traffic = network.traffic
@@ -402,7 +404,7 @@ class Agreement:
 
     def _average(self, tally: Tally, is_waiting: bool) -> None:
         self.take_back()
-        self._edited = self.edits.find_harmful_edit() if tally.anyone.has_edited else None
+        self._edited = self.find_forbidden_edit() if tally.anyone.has_edited else None
         self._set_aside_if(is_waiting)
         self.reducer.complete(tally.anyone.is_outdated)
         if tally.anyone.reads:

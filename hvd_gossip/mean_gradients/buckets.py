@@ -269,20 +269,24 @@ class Destination:
         buckets: The buckets and their parameters.
         is_dense: For each parameter, whether it has a dense gradient on any rank.
         is_sparse: For each parameter, whether it has a sparse gradient on any rank.
+        receivers: Tensors like the parameters that get the means instead.
     """
 
-    def __init__(self, buckets: Buckets, is_dense: Sequence[bool], is_sparse: Sequence[bool]) -> None:
+    def __init__(
+        self, buckets: Buckets, is_dense: Sequence[bool], is_sparse: Sequence[bool], receivers: Sequence[Tensor] = ()
+    ) -> None:
         self._buckets = buckets
+        self._receivers = receivers or buckets.parameters
         self._is_dense = is_dense
         self._new: dict[int, Tensor] = {}
         self._copies: dict[int, tuple[Tensor, list[Tensor], list[Tensor]]] = {}
-        gradients = [p.grad if has_mean else None for p, has_mean in zip(buckets.parameters, is_dense, strict=True)]
+        gradients = [p.grad if has_mean else None for p, has_mean in zip(self._receivers, is_dense, strict=True)]
         for index in buckets.find_unplanned(range(len(gradients)), gradients):
             if is_dense[index] or is_sparse[index]:
                 self._new[index] = buckets.allocators[index]()
                 gradients[index] = self._new[index]
             else:
-                buckets.parameters[index].grad = None
+                self._receivers[index].grad = None
         # A write through `data` leaves a gradient's history and version as they are.
         self._targets = [None if gradient is None else gradient.data for gradient in gradients]
 
@@ -316,7 +320,7 @@ class Destination:
 
     def close(self) -> None:
         """Give the parameters the gradients that could not be written in place."""
-        parameters = [self._buckets.parameters[index] for index in self._new]
+        parameters = [self._receivers[index] for index in self._new]
         have_strides = map(eq, map(Tensor.stride, parameters), map(Tensor.stride, self._new.values()))
         for (index, mean), parameter, has_strides in zip(self._new.items(), parameters, have_strides, strict=True):
             gradient = parameter.grad

@@ -24,7 +24,7 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.group_average import Piece, group_average, slice_bounds
 from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
-from hvd_gossip.comm.transport.packed_means import find_teams
+from hvd_gossip.comm.transport.packed_means import ALIGNED_BLOCKS, find_teams
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.compression import four_bits
@@ -41,8 +41,6 @@ __all__ = ["BucketMean", "Compression", "Network", "RankNetwork"]
 
 SLICE_BYTES = 512 << 10
 """What an owner gets of a piece over MPI. Python's time per piece then hardly counts."""
-ALIGNED_BLOCKS = 16
-"""So many packed blocks fill a multiple of 16 bytes. NCCL copies other messages byte by byte."""
 
 type Compression = torch.dtype | Literal["auto"] | None
 """With "auto", the mean takes 4 bits between nodes. A dtype holds between all ranks, and None is exact."""

@@ -250,19 +250,33 @@ class Reducer[SenderT: Sender]:
             ranks: for small exchanges in the main thread, or None if each rank may send its buckets in its own order.
             factor: is n for a sum.
         """
-        is_packed = self._network.packed_depth is not None
-        if is_packed and not self.rounds.has_sizes:
-            self._tag = first_tag(self.unpacked_means())
-        self._write_means(kinds, self._age, factor)
-        self._age = self._age + 1 if self.rounds.has_sizes else 0
-        if self.rounds.has_sizes:
-            self._tag = zlib.crc32(checksum.to_bytes(4, "little"), self._tag or 0)
+        self._continue_from_mean(kinds, checksum, factor)
         if self._round_count % REORDERED_EVERY == 0 and len(self._order) > 1:
             self._reorder(ranks)
         self._round_count += 1
         self._last_passes = self._passes
         self._passes = [0] * len(self._passes)
         self._arrivals = {}
+
+    def _continue_from_mean(
+        self, kinds: Sequence[bool], checksum: int, factor: float, receivers: Sequence[Tensor] = ()
+    ) -> None:
+        is_packed = self._network.packed_depth is not None
+        if is_packed and not self.rounds.has_sizes:
+            self._tag = first_tag(self.unpacked_means())
+        self._write_means(kinds, self._age, factor, receivers)
+        self._age = self._age + 1 if self.rounds.has_sizes else 0
+        if self.rounds.has_sizes:
+            self._tag = zlib.crc32(checksum.to_bytes(4, "little"), self._tag or 0)
+
+    def open_late(self) -> None:
+        """Open a round whose mean `receive_late` takes. The backward passes until then must not be passed on."""
+        self._open()
+
+    def receive_late(self, receivers: Sequence[Tensor], kinds: Sequence[bool], checksum: int, factor: float) -> None:
+        """Do `complete` and `commit`, but give the mean to copies of the parameters. A rank may call this alone."""
+        self._complete_round()
+        self._continue_from_mean(kinds, checksum, factor, receivers)
 
     def remember(self) -> Callable[[], None]:
         """Return a function that undoes what the next `commit` does to the state. A rank may call that alone."""
@@ -282,11 +296,13 @@ class Reducer[SenderT: Sender]:
         self._complete_round()
         self._write_means(kinds, age=None)
 
-    def _write_means(self, kinds: Sequence[bool], age: int | None, factor: float = 1) -> None:
+    def _write_means(
+        self, kinds: Sequence[bool], age: int | None, factor: float = 1, receivers: Sequence[Tensor] = ()
+    ) -> None:
         if self._prepared and self._prepared[0] == kinds:
             destination = self._prepared[1]
         else:
-            destination = Destination(self.buckets, kinds[::2], kinds[1::2])
+            destination = Destination(self.buckets, kinds[::2], kinds[1::2], receivers)
         for bucket, mean in zip(self.buckets.all, self._means, strict=True):
             if mean.values is None and (targets := destination.direct_targets(bucket)):
                 mean.unpack_into(targets, age)

@@ -129,6 +129,29 @@ class Rounds:
             self._submit(mean, *self._read_in_step(bucket))
         self._buckets.end_gathering()
 
+    def send_all(self) -> bool:
+        """Start the mean of copies of all buckets in the background, and return whether that was possible."""
+        if self._thread is None or self._has_left:
+            return False
+        send = self.send_next if self.can_overlap else self._enqueue_next
+        while self._unsent:
+            send()
+        self._buckets.end_gathering()
+        return True
+
+    def _enqueue_next(self) -> None:
+        """Give the next bucket to a second stream. This keeps NCCL's calls in one order, but waits for all hosts."""
+        bucket, mean = self._take_next()
+        values = self._buckets.gather(bucket)
+        task = accelerator.enqueued_beside(partial(self._average, mean, values, True), values)
+        future = concurrent.futures.Future[list[Mark]]()
+        self._is_awaited = True
+        try:
+            future.set_result(task())
+        finally:
+            self._is_awaited = False
+        self._tasks.append(future)
+
     def _read_in_step(self, bucket: Bucket) -> tuple[Tensor, bool]:
         """Return the gradients of a bucket while the script cannot change them, and whether they are a copy."""
         # Packing only reads them. All other exchanges write the mean over their input.

@@ -36,9 +36,11 @@ class FourBitMixer(ExactMeanMixer):
         self._errors: dict[tuple[int, ...], Tensor] = {}
         self._inter_node_share = 1.0
 
-    def place_on(self, nodes: Nodes) -> None:
-        """Count the traffic of replicas on these nodes, instead of one replica on each node."""
-        self._inter_node_share = inter_node_share(self.size, (), nodes)
+    def place_on(self, nodes: Nodes, begins_in_nodes: bool) -> None:
+        """Count the traffic of replicas on these nodes, which may sum within each node first."""
+        self._inter_node_share = inter_node_share(self.size, nodes)
+        if begins_in_nodes and self.size > 1:
+            self._inter_node_share = (len(set(nodes)) - 1) / (self.size - 1)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().mix(buffers)

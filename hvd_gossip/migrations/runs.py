@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from hvd_gossip.migrations.spellings import current_option, current_spec
@@ -18,13 +19,17 @@ __all__ = [
     "PARSER_TYPES",
     "UNFITTED_ADA",
     "Conventions",
+    "continued_options",
     "conventions_of",
     "counts_whole_models",
     "current_manifest",
     "current_options",
     "current_record",
     "current_state",
+    "earlier_gossip_folder",
     "earlier_recipe",
+    "has_fallen_back",
+    "is_adaptive_groups",
     "stored_options",
 ]
 
@@ -54,6 +59,8 @@ UNFITTED_ADA = "ada:k_min=2"
 """What a stored graph "ada" means: it thins out over 100 epochs. Later runs store the options that fit their length."""
 SPECS = {"algorithm": "algorithm", "graph": "graph", "clock.link": "link"}
 """The options of a run that hold spec strings, and what these describe."""
+ADAPTIVE_GROUPS = "adaptive_groups"
+"""What gossip without a graph was up to 0.7.0. Its replicas averaged their parameters, in groups or in a few bits."""
 RECORD_ENTRIES = {"rate": "lr"}
 PARSER_TYPES: list[Any] = [
     (float, "jsonargparse.typing.NonNegativeFloat"),
@@ -90,6 +97,31 @@ def stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any]) -> V
         values["graph"] = UNFITTED_ADA
     empty = {name: EMPTY_OPTIONS.get(name, defaults.get(name)) for name, value in values.items() if value is None}
     return {**defaults, **ADDED_OPTIONS, **values, **empty}
+
+
+def is_adaptive_groups(spec: object) -> bool:
+    """Return whether a stored algorithm is the gossip of releases up to 0.7.0."""
+    return str(spec).partition(":")[0].strip() == ADAPTIVE_GROUPS
+
+
+def continued_options(stored: Mapping[str, Any], given: Mapping[str, Any]) -> Values:
+    """Return the options with which a stored run continues. Today's gossip takes over from adaptive groups."""
+    if not is_adaptive_groups(stored.get("algorithm")) or str(given.get("algorithm")).partition(":")[0] != "gossip":
+        return dict(stored)
+    names = ("algorithm", "compression", "edges and weights")
+    kept = {name: value for name, value in stored.items() if name not in names}
+    return kept | {name: given[name] for name in names if name in given}
+
+
+def earlier_gossip_folder(folder: Path, task: str) -> Path:
+    """Return the default folder that a run of gossip had up to 0.7.0. Its name began with the task."""
+    start = re.sub(r"[^\w.-]", "_", task)
+    return folder.with_name(folder.name.replace(f"{start}-gossip", f"{start}-{ADAPTIVE_GROUPS}", 1))
+
+
+def has_fallen_back(stored: Mapping[str, Any]) -> bool:
+    """Return whether a run has stored the mean because gossip had no rule for its optimizer, as up to 0.7.0."""
+    return stored.get("algorithm") == "mean" and stored["optimizer"]["name"] in ("adadelta", "adamax", "rprop")
 
 
 class Conventions(NamedTuple):

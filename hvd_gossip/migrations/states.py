@@ -15,11 +15,11 @@ __all__ = [
     "has_narrow_layout",
     "regroup_optimizer",
     "stack_optimizer_states",
-    "stored_gain_cap",
     "unnamed_parameters",
     "unstack_optimizers",
     "upgrade_counters",
     "upgrade_exchanges",
+    "upgrade_feedback",
     "upgrade_fields",
 ]
 
@@ -35,7 +35,7 @@ FIELDS = {
 }
 """Old and new fields of the `State` in each module of `hvd_gossip.algorithms`."""
 OUTER_FIELDS = {"outer", "momentum", "pending_average"}
-"""Those of DiLoCo and NoLoCo, before they had sizes."""
+"""Those of DiLoCo and NoLoCo, apart from those of their 4-bit format."""
 SCALARS = ("step", "mu_product", "eta", "mu")
 """Entries of optimizers that depend only on the step, although they have the shape of a scalar parameter."""
 
@@ -46,13 +46,27 @@ def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
     if renamed.get("method") == "dpsgd:gain=true" and renamed.get("algorithm"):
         # Up to 0.7.0, the name left out the momentum correction, which is the only part with a state of its own.
         renamed["method"] += ",correct_momentum=auto"
+    if renamed.get("method") == "allreduce_fallback":
+        # Up to 0.7.0, gossip had its own name for the mean that it took with optimizers that it did not know.
+        renamed["method"] = "mean_gradients"
     # D-PSGD was the default of the releases that saved no method.
     return {"method": "dpsgd", **renamed} if state else {}
 
 
-def stored_gain_cap(feedback: Mapping[str, Any]) -> dict[str, float]:
-    """Return the cap of a feedback loop. Up to 0.7.0 it had none, and its pending measurements lack the loss."""
-    return feedback.get("gain_cap", {"value": math.inf, "progress": math.inf})
+def upgrade_feedback(feedback: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state of a feedback loop with today's keys, and without those that only adaptive groups have used."""
+
+    def without(entries: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+        return {name: value for name, value in entries.items() if name not in names}
+
+    # Up to 0.7.0 the gain had no cap, and pending measurements lacked the loss.
+    state = {"gain_cap": {"value": math.inf, "progress": math.inf}, "squares": None, **feedback}
+    state["loop"] = without(state["loop"], ("peak_rates", "excess_sum", "group_steps", "delayed_steps", "bits_sum"))
+    of_groups = ("level", "run", "reports_jumps")
+    state["pending"] = [without(entry, of_groups) for entry in state["pending"] if not entry.get("reports_jumps")]
+    if (partial := state["partial"]) and partial["measurement"]:
+        state["partial"] = {**partial, "measurement": without(partial["measurement"], of_groups)}
+    return without(state, ("controller", "anchor", "source"))
 
 
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -163,8 +177,9 @@ def upgrade_fields(packed: Any, fields: Collection[str]) -> Any:
     The expected fields decide, because the state of a user's algorithm may use the old words as its own.
     """
     if isinstance(packed, dict):
-        if packed.keys() == OUTER_FIELDS and set(fields) == {*OUTER_FIELDS, "sizes"}:
-            return {**packed, "sizes": []}
+        if packed.keys() - {"sizes"} == OUTER_FIELDS and set(fields) == {*OUTER_FIELDS, "scales"}:
+            # The sizes belong to the format of differences that 0.7.0 had. The next average measures the scales.
+            return {**{name: packed[name] for name in OUTER_FIELDS}, "scales": []}
         for names in FIELDS.values():
             renamed = {names.get(key, key): value for key, value in packed.items()}
             if renamed.keys() == set(fields):

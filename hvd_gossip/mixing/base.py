@@ -26,7 +26,6 @@ __all__ = [
     "IdentityMixer",
     "Mixer",
     "NeighborhoodMixer",
-    "PartitionMixer",
     "assign",
     "average_later",
     "copies",
@@ -37,8 +36,6 @@ __all__ = [
     "overlaps",
     "require_asynchronous",
     "require_neighborhood",
-    "set_partition",
-    "start_delayed",
 ]
 
 
@@ -144,13 +141,6 @@ class NeighborhoodMixer(Mixer, Protocol):
         """Return `W[i, i](t)`: one number, or a column of them in the simulator."""
 
 
-class PartitionMixer(Mixer, Protocol):
-    """A mixer whose schedule is a `GroupCycle`, so that the algorithm can choose the size of the groups."""
-
-    def set_partition(self, round: int, level: int) -> None:
-        """Let the next averages be those within the groups of this round, at this level of the group size."""
-
-
 class AsynchronousMixer(Mixer, Protocol):
     """A mixer whose exchanges go on at any time, while the replicas compute."""
 
@@ -183,11 +173,6 @@ def require_neighborhood(mixer: Mixer) -> NeighborhoodMixer:
     return cast("NeighborhoodMixer", mixer)
 
 
-def set_partition(mixer: Mixer, round: int, level: int) -> None:
-    """Choose the groups of the next averages. The mixer of an algorithm with `chooses_groups` supports this."""
-    cast("PartitionMixer", mixer).set_partition(round, level)
-
-
 def average_now(mixer: Mixer, average: Average) -> None:
     """Do an average in place, and block until it is complete."""
     if average.is_global:
@@ -213,14 +198,6 @@ def mix_last(mixer: Mixer, x: Buffers, is_global: bool = False) -> None:
         mixer.allreduce_mean(x)
     else:
         mixer.mix(x)
-
-
-def start_delayed(mixer: Mixer, average: Average) -> Work | None:
-    """Start an average that the next step needs, if the mixer can run it in the background until then.
-
-    The mixer discards the work if the script replaces the parameters first.
-    """
-    return mixer.start_delayed(average) if hasattr(mixer, "start_delayed") else None
 
 
 def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:
@@ -268,9 +245,6 @@ class DelegatingMixer(Mixer):
     def set_round(self, round: int, epoch: int) -> None:
         self._mixer.set_round(round, epoch)
 
-    def set_partition(self, round: int, level: int) -> None:
-        set_partition(self._mixer, round, level)
-
     def mix(self, buffers: Buffers) -> None:
         self._mixer.mix(buffers)
 
@@ -301,9 +275,6 @@ class IdentityMixer(Mixer):
 
     def set_round(self, round: int, epoch: int) -> None:
         """Do nothing: every round is alike."""
-
-    def set_partition(self, round: int, level: int) -> None:
-        """Do nothing: there are no groups."""
 
     def mix(self, buffers: Buffers) -> None:
         """Leave the buffers as they are."""

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import groupby
-from typing import cast
 
 import numpy as np
 import scipy.sparse as sp
@@ -15,15 +14,13 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.cliques import Nodes
-from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, Compressor, Mixer
-from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows, round_to, sent_dtype
+from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
-from hvd_gossip.mixing.kernels.partition_means import partition_means
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
@@ -83,10 +80,6 @@ class MatrixMixer(Mixer):
         with self.traffic.timed():
             self._use(self.schedule(round, epoch))
 
-    def set_partition(self, round: int, level: int) -> None:
-        with self.traffic.timed():
-            self._use(cast("GroupCycle", self.schedule).partition(round, level))
-
     def _use(self, topology: Topology) -> None:
         if topology is not self._topology:
             self._topology = topology
@@ -121,7 +114,7 @@ class MatrixMixer(Mixer):
         traffic = Traffic()
         count_packed_mean(traffic, packed, self.size, self._nodes)
         self.traffic.inter_node_bytes += traffic.inter_node_bytes
-        self._add(traffic.bytes, traffic.messages, traffic.neighbors * self.size)
+        self._add(traffic.bytes, traffic.messages)
         return Work(packed.vectors, means)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
@@ -140,8 +133,6 @@ class MatrixMixer(Mixer):
 
     def self_weight(self) -> Tensor:
         assert self._topology is not None
-        if isinstance(self._topology, Partition):
-            return torch.from_numpy(self._topology.weights[:, None].copy())
         return torch.from_numpy(self._topology.matrix().diagonal()[:, None].copy())
 
     def _product(self, x: Tensor) -> Tensor:
@@ -154,15 +145,8 @@ class MatrixMixer(Mixer):
 
     def _mix_buffer(self, buffer: Tensor) -> None:
         assert self._topology is not None
-        if self._topology.is_allreduce:
-            mean_of_rows([buffer])
-            return
         if isinstance(self._topology, GroupMeans):
             self._mix_groups(self._topology, buffer)
-            return
-        if isinstance(self._topology, Partition) and self._topology.cliques:
-            for piece in column_pieces(real_rows(buffer)):
-                partition_means(self._topology).mix(piece, self.compression)
             return
         sent = sent_dtype(buffer.dtype, self.compression)
         # The rounding errors of a running mean would decide the ties of 16-bit numbers.

@@ -2,8 +2,8 @@
 
 The mean is taken in stages. In each group of a stage, each member sums one slice and packs the sum again. The owners of
 the same slice in different groups form the groups of the next stage, and the result returns the same way. The first
-groups are the nodes. Up to 32 nodes then form a single group, and up to 1,024 the rows and the columns of a grid. So a
-rank has at most 31 peers in each stage, and sends about as much as in a ring allreduce of the packed bytes.
+groups may be the nodes. Up to 32 nodes then form a single group, and up to 1,024 the rows and the columns of a grid. So
+a rank has at most 31 peers in each stage, and sends about as much as in a ring allreduce of the packed bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
 __all__ = [
-    "Leftovers",
     "Packed",
     "Place",
     "Stage",
@@ -36,8 +35,6 @@ __all__ = [
 ]
 
 MAX_GROUP = 32
-type Leftovers = dict[tuple[int, ...], Tensor]
-"""What was rounded away from the sums of this process, by their place in the mean."""
 
 
 class Place(NamedTuple):
@@ -46,12 +43,10 @@ class Place(NamedTuple):
     Attributes:
         vector: the index of the packed vector.
         first_block: where the slice begins in that vector.
-        key: identifies the sum from mean to mean.
     """
 
     vector: int
     first_block: int
-    key: tuple[int, ...]
 
 
 class Packed(ABC):
@@ -61,65 +56,51 @@ class Packed(ABC):
         vectors: of bytes; in the simulator, these are matrices with a row for each replica.
         block_bytes: the size of a packed block.
         description: of the values, for stall reports.
-        nodes: the node of each replica, if the ranks of a node shall form the first groups.
-        is_equal_on_node: whether the replicas of a node have the same vectors, which then need no sum.
 
     Attributes:
         memory: the vectors, of which a transport has to `fill` each piece before it reads that.
-        allows_long_slices: False if the leftovers of a loaded state belong to sums of one chunk each.
-        aligned_blocks: NCCL's slices have a multiple of this many blocks. It copies byte by byte unless a slice begins
-            at a multiple of 16 bytes, but the leftovers of a loaded state may belong to other slices.
     """
 
-    allows_long_slices = True
-    aligned_blocks = 16
-
-    def __init__(
-        self, vectors: Sequence[Tensor], block_bytes: int, description: str, nodes: Nodes, is_equal_on_node: bool
-    ) -> None:
+    def __init__(self, vectors: Sequence[Tensor], block_bytes: int, description: str) -> None:
         self.memory = vectors
         self.block_bytes = block_bytes
         self.description = description
-        self.nodes = nodes
-        self.is_equal_on_node = is_equal_on_node
-        self._unpacked: dict[int, tuple[int, Callable[[range], None]]] = {}
+        self._pack: Callable[[range], None] | None = None
+        self._packed_blocks = 0
 
-    def pack_from(self, packers: Sequence[Callable[[range], None]]) -> None:
-        """Write each vector with a function that packs a range of its blocks.
+    def pack_from(self, pack: Callable[[range], None]) -> None:
+        """Write the only vector with a function that packs a range of its blocks.
 
         A rank on a CPU packs each piece only when it is sent, so that it can pack while the previous piece travels. The
         values must therefore not change until the mean has been started.
         """
-        is_long = any(vector.ndim == 1 and vector.shape[0] > PIECE_BLOCKS * self.block_bytes for vector in self.memory)
-        if is_long and not any(map(accelerator.is_on_device, self.memory)):
-            self._unpacked = {index: (0, pack) for index, pack in enumerate(packers)}
-            return
-        for pack in packers:
+        (vector,) = self.memory
+        if vector.ndim == 1 and len(vector) > PIECE_BLOCKS * self.block_bytes and not accelerator.is_on_device(vector):
+            self._pack = pack
+        else:
             pack(ALL_BLOCKS)
 
     def fill(self, piece: Tensor) -> None:
-        """Pack a vector up to the end of one of its pieces."""
-        for index, (first_block, pack) in list(self._unpacked.items()):
-            vector = self.memory[index]
-            end = piece.data_ptr() + len(piece) - vector.data_ptr()
-            if first_block * self.block_bytes < end <= len(vector):
-                blocks = range(first_block, -(-end // self.block_bytes))
-                pack(blocks)
-                self._unpacked[index] = (blocks.stop, pack)
-                if end == len(vector):
-                    # The function keeps the values alive.
-                    del self._unpacked[index]
+        """Pack the vector up to the end of one of its pieces."""
+        end = piece.data_ptr() + len(piece) - self.memory[0].data_ptr()
+        if self._pack and self._packed_blocks * self.block_bytes < end <= len(self.memory[0]):
+            blocks = range(self._packed_blocks, -(-end // self.block_bytes))
+            self._pack(blocks)
+            self._packed_blocks = blocks.stop
+            if end == len(self.memory[0]):
+                # The function keeps the values alive.
+                self._pack = None
 
     @property
     def vectors(self) -> Sequence[Tensor]:
         """The packed vectors."""
-        for vector in self.memory if self._unpacked else ():
-            self.fill(vector)
+        if self._pack:
+            self.fill(self.memory[0])
         return self.memory
 
     @abstractmethod
-    def sum(self, parts: Tensor, weights: Sequence[float], place: Place) -> Tensor:
-        """Return the packed, weighted sum of the rows of a matrix."""
+    def sum(self, parts: Tensor, factor: float, place: Place) -> Tensor:
+        """Return the packed sum of the rows of a matrix times a factor."""
 
 
 class Stage(NamedTuple):
@@ -127,36 +108,35 @@ class Stage(NamedTuple):
 
     Attributes:
         groups: the inputs of each sum.
-        weights: of each input, or None if the inputs of a group are equal and their sum is left to the next stage.
+        factor: of the sums. Dividing in the first stage keeps them from overflowing.
     """
 
     groups: Sequence[Sequence[int]]
-    weights: Sequence[float] | None
+    factor: float
 
 
-def stages(size: int, nodes: Nodes = (), is_equal_on_node: bool = False) -> list[Stage]:
-    """Return the stages of a mean of so many replicas.
+def stages(size: int, nodes: Nodes = ()) -> list[Stage]:
+    """Return the stages of a mean of so many replicas, which begins within their nodes if these are given.
 
     Example:
         >>> [stage.groups for stage in stages(33)]
         [[range(0, 16), range(16, 33)], [range(0, 2)]]
-        >>> stages(4, (0, 1, 1, 1), is_equal_on_node=True)
-        [Stage(groups=[[0], [1, 2, 3]], weights=None), Stage(groups=[range(0, 2)], weights=[0.25, 0.75])]
+        >>> stages(4, (0, 1, 1, 1))
+        [Stage(groups=[[0], [1, 2, 3]], factor=0.25), Stage(groups=[range(0, 2)], factor=1.0)]
     """
-    # Dividing in the first sums keeps them from overflowing.
-    weights = [1 / size] * size
     members: dict[int, list[int]] = {}
     for replica, node in enumerate(nodes):
         members.setdefault(node, []).append(replica)
     result = []
+    inputs = size
     if 1 < len(members) < size:
-        result.append(Stage(list(members.values()), None if is_equal_on_node else weights))
-        weights = [len(group) / size if is_equal_on_node else 1.0 for group in members.values()]
-    while len(weights) > 1:
-        count = math.ceil(len(weights) / MAX_GROUP)
-        bounds = pairwise(len(weights) * index // count for index in range(count + 1))
-        result.append(Stage([range(begin, end) for begin, end in bounds], weights))
-        weights = [1.0] * count
+        result.append(Stage(list(members.values()), 1 / size))
+        inputs = len(members)
+    while inputs > 1:
+        count = math.ceil(inputs / MAX_GROUP)
+        bounds = pairwise(inputs * index // count for index in range(count + 1))
+        result.append(Stage([range(begin, end) for begin, end in bounds], 1.0 if result else 1 / size))
+        inputs = count
     return result
 
 
@@ -166,47 +146,37 @@ def mean_of_packed_rows(packed: Packed) -> list[Tensor]:
     for index, vectors in enumerate(packed.vectors):
         # The last replica that survives has a plain vector, as a rank does.
         rows = torch.atleast_2d(vectors)
-        inputs = list(rows)
-        for depth, (groups, weights) in enumerate(stages(len(rows), packed.nodes, packed.is_equal_on_node)):
-            sums = []
-            for number, group in enumerate(groups):
-                if weights is None:
-                    sums.append(inputs[group[0]])
-                    continue
-                parts = torch.stack([inputs[member] for member in group])
-                place = Place(index, 0, (index, depth, number))
-                sums.append(packed.sum(parts, [weights[member] for member in group], place))
-            inputs = sums
-        means.append(inputs[0])
+        for groups, factor in stages(len(rows)):
+            sums = [packed.sum(rows[group[0] : group[-1] + 1], factor, Place(index, 0)) for group in groups]
+            rows = torch.stack(sums)
+        means.append(rows[0])
     return means
 
 
 @lru_cache(maxsize=16)
-def count_peers(size: int, nodes: Nodes) -> int:
+def count_peers(size: int) -> int:
     """Return the number of replicas with which the first one exchanges slices."""
-    return sum(len(stage.groups[0]) - 1 for stage in stages(size, nodes))
+    return sum(len(stage.groups[0]) - 1 for stage in stages(size))
 
 
 @lru_cache(maxsize=16)
-def inter_node_share(size: int, first_groups: Nodes, nodes: Nodes) -> float:
+def inter_node_share(size: int, nodes: Nodes) -> float:
     """Return the fraction of a mean's bytes that leave their node. Only the first stage has peers within a node.
 
     Args:
         size: the number of replicas.
-        first_groups: the nodes that were given to `stages`.
         nodes: the node of each replica, or nothing if each replica counts as a node.
 
     Example:
-        >>> nodes = (0, 0, 0, 1, 1, 1)
-        >>> round(inter_node_share(6, nodes, nodes), 3), round(inter_node_share(6, (), nodes), 3)
-        (0.2, 0.6)
+        >>> round(inter_node_share(6, (0, 0, 0, 1, 1, 1)), 3)
+        0.6
     """
     if len(set(nodes)) == 1 or size == 1:
         return 0.0
     if not nodes:
         return 1.0
     within = 0.0
-    for group in stages(size, first_groups)[0].groups:
+    for group in stages(size)[0].groups:
         counts = Counter(nodes[replica] for replica in group).values()
         within += sum(count * (count - 1) for count in counts) / len(group)
     return 1 - within / (size - 1)
@@ -214,12 +184,10 @@ def inter_node_share(size: int, first_groups: Nodes, nodes: Nodes) -> float:
 
 def count_packed_mean(traffic: Traffic, packed: Packed, size: int, nodes: Nodes = ()) -> None:
     """Add what a replica sends for such a mean, given the node of each replica."""
-    share = inter_node_share(size, tuple(packed.nodes), nodes)
-    peers = count_peers(size, tuple(packed.nodes))
+    share = inter_node_share(size, nodes)
+    peers = count_peers(size)
     for buffer in packed.vectors:
         sent = 2 * (size - 1) * buffer.shape[-1] // size
         traffic.bytes += sent
         traffic.inter_node_bytes += round(share * sent)
         traffic.messages += 2 * peers
-    if packed.is_equal_on_node:
-        traffic.neighbors += peers

@@ -14,7 +14,6 @@ from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.graphs.topologies.lattices import Lattice, halo_messages
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.kernels.clique_average import returned_dtype
-from hvd_gossip.mixing.traffic import ring_share
 
 __all__ = ["Volume", "inter_node_degrees", "volume"]
 
@@ -49,10 +48,6 @@ def volume(
         [8000, 6000]
     """
     n = topology.n
-    if topology.is_allreduce:
-        nbytes = 2 * (n - 1) * length * dtype.to_real().itemsize // n
-        leaving = np.full(n, round(ring_share(nodes) * nbytes))
-        return Volume(np.full(n, nbytes), np.full(n, 2 * (n - 1)), np.full(n, n - 1), leaving)
     if isinstance(topology, GroupMeans):
         return volume_of_groups(topology, length, dtype, compression, nodes)
     return volume_of_rows(topology, np.arange(n), np.full(n, length), dtype, compression, nodes)
@@ -75,7 +70,7 @@ def volume_of_rows(
         return Volume(degrees * lengths * sent, degrees * (lengths > 0), degrees, leaving)
     others = cliques.sizes[ranks] - 1
     own = slice_lengths(lengths, cliques.places[ranks], others + 1)
-    returned = returned_dtype(topology, dtype, compression).itemsize
+    returned = returned_dtype(dtype, compression).itemsize
     nbytes = (lengths - own) * sent + others * own * returned
     leaving = nbytes * inter_node_members(cliques, nodes)[ranks] // np.maximum(others, 1)
     lattice = topology.lattice

@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.base import Buffers, Mixer, assign, copies
+from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.tensors import norms
 
-__all__ = ["EarlyAverage", "Write", "WriteDetector", "has_same_bits", "repeat_average"]
+__all__ = ["EarlyAverage", "Write", "WriteDetector", "has_same_bits"]
 
 REPLACING_PART = 0.1
 """A write replaces a parameter, or all of them, if it moves them by more than this part of their norm."""
@@ -180,22 +180,6 @@ class EarlyAverage:
             if write:
                 write.apply(result)
             assign(x, result)
-
-
-def repeat_average(mixer: Mixer, x: Buffers, source: Buffers, slots: Sequence[Slot]) -> None:
-    """Give x the result of an `EarlyAverage` that has started from `source`, by a blocking average."""
-    write = None
-    # A checkpoint may have been saved for other parameters, or loaded on another device.
-    if [(kept.shape, kept.dtype) for kept in source] == [(buffer.shape, buffer.dtype) for buffer in x]:
-        source = [kept.to(buffer.device) for kept, buffer in zip(source, x, strict=True)]
-        detector = WriteDetector(slots=slots)
-        detector.watch(source)
-        write = detector.find(copies(x))
-    if write:
-        assign(x, source)
-    mixer.mix(x)
-    if write:
-        write.apply(x)
 
 
 def is_large(change: float, norm: float) -> bool:

@@ -198,12 +198,12 @@ class EventSimulator:
         staleness = int(self.steps.sum()) - self._steps_read[rank]
         elapsed = (staleness + 1) / self.sim.n if self.method.has_global_momentum else 1.0
         with decayed_for(self.sim.optimizer, elapsed):
-            local = LocalOptimizer(partial(self.sim.optimizers.update_block, rank, self.sim.feedback), step)
+            local = LocalOptimizer(partial(self.sim.optimizers.update_block, rank, self.sim.gain_loop), step)
             self.sim.algorithm.step(x, local, self._mixer, None)
         self.pace.count_step(rank, staleness)
         self.steps[rank] += 1
-        if self.sim.feedback and self.steps.sum() % self.sim.n == 0:
-            self.sim.feedback.end_step(blocks=int(self._is_training.sum()))
+        if self.sim.gain_loop and self.steps.sum() % self.sim.n == 0:
+            self.sim.gain_loop.end_step(blocks=int(self._is_training.sum()))
         loss = StepLoss(rank, self._losses[rank].clone())
         rounds = self.exchanges.rounds[rank]
         if len(rounds) < MAX_ROUNDS_LATE * max(1, self._pairing.rate):

@@ -20,10 +20,16 @@ from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.learning_rates import rates_by_parameter
-from hvd_gossip.algorithms.optimizer_state import StateTensors, has_standard_form, is_elementwise, state_tensors
+from hvd_gossip.algorithms.optimizer_state import (
+    StateTensors,
+    has_standard_form,
+    is_averaged,
+    is_elementwise,
+    state_tensors,
+)
 from hvd_gossip.migrations.states import regroup_optimizer, unstack_optimizers
 from hvd_gossip.sim.gradients import Gradients
-from hvd_gossip.sim.stack import Stack
+from hvd_gossip.sim.stack import Stack, mean
 from hvd_gossip.sim.template import Template
 from hvd_gossip.utils.torch_internals import step_hooks, take_step_hooks, tensor_hooks
 
@@ -127,28 +133,57 @@ class LocalOptimizers:
             for parameter, view in zip(parameters, self.stack.parameters.values(), strict=True):
                 parameter.data = view[i]
 
-    def update(self, feedback: Feedback | None = None) -> None:
+    def update(self, feedback: Feedback | None = None, calls_hooks: bool = True) -> None:
         """Take every replica's own step; one without a gradient takes none."""
         template = self._template()
         # The step of the lead may change its options, as the others will change theirs.
         for optimizer in self.all:
             copy_options(self.lead, optimizer)
-        if template:
-            for index in range(len(self.all)):
-                self._run_pre_hooks(index, template)
+        if calls_hooks:
+            self.call_pre_hooks()
         # Code that is still part of the step may change the gradients after their squares have been shared.
         if feedback and feedback.shares_second_moments(self.lead) and not (template and runs_user_code(self.lead)):
             feedback.share_second_moments(list(self.blocks()))
         for index in range(len(self.all)):
-            self._step(index, feedback, template)
+            self._step(index, feedback, template, calls_hooks)
         # The lead may belong to a replica that has gone, and then takes no steps of its own.
         copy_options(self.all[0], self.lead)
 
-    def blocks(self) -> Iterator[Block]:
+    def call_pre_hooks(self) -> None:
+        """Run the hooks that precede the steps of all replicas."""
+        if template := self._template():
+            for index, optimizer in enumerate(self.all):
+                copy_options(self.lead, optimizer)
+                self._run_pre_hooks(index, template)
+
+    def call_post_hooks(self) -> None:
+        """Run the hooks that follow them, after an `update` without hooks."""
+        if template := self._template():
+            for index, (_, hooks) in enumerate(self._hooks):
+                with self._in_model(index, template):
+                    call_hooks(hooks, self.all[index])
+
+    def average_states(self) -> None:
+        """Give all replicas their mean moments, and the other entries of the first one that has any."""
+        for number in range(len(self.stack.parameters)):
+            states = [optimizer.state[own[number]] for optimizer, own in zip(self.all, self.parameters, strict=True)]
+            holders = list(filter(None, states))
+            for name, first in list(holders[0].items()) if holders else ():
+                shape = self.parameters[0][number].shape
+                if not (isinstance(first, Tensor) and is_averaged(name, first, shape)):
+                    for state in states:
+                        state[name] = copy.deepcopy(first)
+                    continue
+                values = [state[name] for state in holders]
+                average = mean(torch.cat(values) if self.stacked else torch.stack(values))
+                for state in states:
+                    state[name] = torch.empty_like(state.get(name, first)).copy_(average)
+
+    def blocks(self, fills_gradients: bool = False) -> Iterator[Block]:
         """Yield each optimizer with the gradients and the learning rates of this step."""
         for index, (optimizer, rows) in enumerate(zip(self.all, self.rows, strict=True)):
             copy_options(self.lead, optimizer)
-            self._assign_gradients(index)
+            self._assign_gradients(index, fills_gradients)
             yield Block(optimizer, rows.stop - rows.start)
 
     def update_block(self, index: int, feedback: Feedback | None = None) -> None:
@@ -183,7 +218,7 @@ class LocalOptimizers:
             self._present[index, number] = parameter.grad is not None
             gradient[...] = 0 if parameter.grad is None else parameter.grad
 
-    def _step(self, index: int, feedback: Feedback | None, template: Template | None) -> None:
+    def _step(self, index: int, feedback: Feedback | None, template: Template | None, calls_hooks: bool = True) -> None:
         self._assign_gradients(index)
         optimizer, rows = self.all[index], self.rows[index]
         if feedback:
@@ -195,8 +230,9 @@ class LocalOptimizers:
                 optimizer.step()
             if feedback:
                 feedback.after_update(optimizer, index)
-            _, hooks = self._hooks[index]
-            call_hooks(hooks, optimizer)
+            if calls_hooks:
+                _, hooks = self._hooks[index]
+                call_hooks(hooks, optimizer)
 
     @contextmanager
     def _in_model(self, index: int, template: Template) -> Iterator[None]:
@@ -215,8 +251,9 @@ class LocalOptimizers:
                 kept.follow()
                 kept.begin(optimizer)
 
-    def _assign_gradients(self, index: int) -> None:
-        present = self._present.any(dim=0, keepdim=True) if self.fills_gradients else self._present[self.rows[index]]
+    def _assign_gradients(self, index: int, fills_gradients: bool = False) -> None:
+        is_filled = fills_gradients or self.fills_gradients
+        present = self._present.any(dim=0, keepdim=True) if is_filled else self._present[self.rows[index]]
         some, every = present.any(dim=0).tolist(), present.all(dim=0).tolist()
         pairs = zip(self.parameters[index], self._gradients[index], strict=True)
         for (parameter, gradient), any_, all_ in zip(pairs, some, every, strict=True):

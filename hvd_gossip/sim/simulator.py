@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -10,31 +11,32 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import Fallback
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer, uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.feedback import clipping
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
-from hvd_gossip.algorithms.feedback.second_moments import real
+from hvd_gossip.algorithms.feedback.second_moments import real, remove_gains
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.method_choice import Request, choose_method, method_to_continue
+from hvd_gossip.algorithms.method_choice import WITH_EQUAL_REPLICAS, Request, choose_method, method_to_continue
 from hvd_gossip.algorithms.notices import check_drift, describe_method, missing_rule, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.migrations.states import stack_optimizer_states, upgrade_counters
 from hvd_gossip.mixing.background_means import SimulatedMeans
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Buffers, Mixer, assign
 from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, compression_dtype
 from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batches
+from hvd_gossip.sim.gossip import SimulatedGossip
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
-from hvd_gossip.sim.stack import Stack, recurrent_module
+from hvd_gossip.sim.stack import Stack, mean, recurrent_module
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.option_checks import check_number
@@ -58,11 +60,11 @@ class Simulator(Runner):
         graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.
         algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. With "auto", a graph or a group size
-            selects gossip on that graph, and otherwise gossip chooses its own groups. "mean" takes 4 bits between all
+            selects gossip on that graph, and otherwise gossip averages gradients. "mean" takes 4 bits between all
             replicas. See "Which method runs" in the manual.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
-            "auto" is None, unless gossip uses few bits, as after `span_nodes`. "int4" averages the gradients in 4 bits,
-            as ranks on different nodes do by default.
+            "int4" averages the gradients in 4 bits, as ranks on different nodes do by default. "auto" is None, except
+            for "mean", and for gossip after `span_nodes`.
         group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
             hold their mean, and the graph connects groups instead of replicas.
         chunk: the number of replicas that are computed together (default: enough for 1,024 samples). If the results
@@ -145,15 +147,11 @@ class Simulator(Runner):
         if not method.centralized:
             check_drift(method, self._schedule(), options.momentum)
         self._has_stepped = False
+        self._gossip: SimulatedGossip | None = None
         self._open_method()
 
-    def prefer_delay(self) -> None:
-        """Before the first step, let gossip delay exact averages, as with `overlap` between nodes."""
-        self._request = self._request._replace(compression=self.method.compression)
-        self.span_nodes(overlap=True)
-
     def span_nodes(self, overlap: bool = False) -> None:
-        """Before the first step, let gossip use few bits and delays, as it does between nodes."""
+        """Before the first step, let gossip use 4 bits and late steps, as it does between nodes."""
         self._request = self._request._replace(spans_nodes=True, overlap=overlap)
         self._follow_method()
 
@@ -163,15 +161,20 @@ class Simulator(Runner):
             self._open_method()
 
     def _open_method(self) -> None:
+        before = self.method
         self.method = choose_method(self._request, self.optimizer, self._continued)
         algorithm = self.method.algorithm
-        if not algorithm.centralized and algorithm.chooses_groups != isinstance(self._schedule(), GroupCycle):
-            self._own_mixer.schedule = prepare_schedule(algorithm, AUTO, self.n)
+        if (algorithm.centralized, self.method.compression) != (before.algorithm.centralized, before.compression):
+            self._use_mixer(build_mixer(algorithm, AUTO, self.method.compression, [1] * self.n))
         feedback = None
         if self.n > 1 and self.method.has_feedback:
             feedback = Feedback(self.n, SimulatedMeans(self.n), algorithm.asynchronous)
-            feedback.averages.slots = self.stack.layout.slots
         self._use_method(self.method, feedback)
+        self._gossip = None
+        self.stack.find_common = tuple
+        if isinstance(self.algorithm, Gossip):
+            self._gossip = SimulatedGossip(self.stack, self.gradients, self.optimizers, self.algorithm.tolerance)
+            self.stack.find_common = self._gossip.common_model
         warn_of_short_steps(algorithm, self.optimizer, self.n)
 
     @property
@@ -198,6 +201,11 @@ class Simulator(Runner):
         """
         if uses_graph(self.requested_algorithm):
             self._graph_progress.check_step(self._schedule(), self.epoch)
+
+    @property
+    def feedback(self) -> Any:
+        """Has the current `gain`, `excess_loss` and `is_delayed`, as `optimizer.gossip.feedback` does."""
+        return self._gossip.delays if self._gossip else super().feedback
 
     @property
     def n(self) -> int:
@@ -238,26 +246,57 @@ class Simulator(Runner):
             if not self._has_stepped:
                 self._begin_training()
             self.begin_step()
-            if not self.algorithm.centralized:
-                self.clip_gradients()
-            if self.algorithm.capabilities.uses_gradient:
-                self.transform_gradient(self.gradients.values)
-                self._mark_present()
-            if self.algorithm.centralized:
-                self.clip_gradients()
-            if self.feedback:
-                weights = self.gradients.weights
-                self.feedback.loss = (losses if weights is None else losses * weights.to(losses)).abs().nansum()
-            is_coupled = bool(self.feedback and self.feedback.is_coupled)
-            self.optimizers.fills_gradients = is_coupled or self.method.fills_gradients
-            self.finish_step(partial(self.optimizers.update, self.feedback))
+            weights = self.gradients.weights
+            loss = (losses if weights is None else losses * weights.to(losses)).abs().nansum()
+            if self._gossip:
+                self._step_of_gossip(self._gossip, float(loss) / self.n)
+            else:
+                self._step_of_algorithm(loss)
             self.optimizers.follow_averages()
         return losses
 
-    def clip_gradients(self, rows: slice = slice(None)) -> None:
-        """Apply `clip_norm` to the gradients of some replicas, as ranks do. `step` calls this."""
+    def _step_of_algorithm(self, loss: Tensor) -> None:
+        if not self.algorithm.centralized:
+            self.clip_gradients()
+        if self.algorithm.capabilities.uses_gradient:
+            self.transform_gradient(self.gradients.values)
+            self._mark_present()
+        if self.algorithm.centralized:
+            self.clip_gradients()
+        if self.gain_loop:
+            self.gain_loop.loss = loss
+        is_coupled = bool(self.gain_loop and self.gain_loop.is_coupled)
+        self.optimizers.fills_gradients = is_coupled or self.method.fills_gradients
+        self.finish_step(partial(self.optimizers.update, self.gain_loop))
+
+    def _step_of_gossip(self, gossip: SimulatedGossip, loss: float) -> None:
+        may_delay = self.method.may_delay
+        if may_delay:
+            # As on ranks, hooks see each replica's own gradient, and the parameters with which it goes on.
+            self.optimizers.call_pre_hooks()
+        follows_late = gossip.delays.is_delayed
+        own_norm = torch.nn.utils.get_total_norm([view[0] for view in self.gradients.views])
+        is_late = gossip.begin_step(loss, may_delay)
+        timing = getattr(self.mixer, "after_backward", None) if is_late or follows_late else None
+        with timing(is_late) if timing else nullcontext():
+            self.transform_gradient(self.gradients.values)
+        self._mark_present()
+        if (factors := self.clip_gradients()) is not None:
+            gossip.clip_factor = float(factors[0])
+        self.unclipped_norms = own_norm[None]
+
+        def update() -> None:
+            self.optimizers.update(calls_hooks=not may_delay)
+            gossip.end_update()
+            if may_delay:
+                self.optimizers.call_post_hooks()
+
+        self.finish_step(update)
+
+    def clip_gradients(self, rows: slice = slice(None)) -> Tensor | None:
+        """Apply `clip_norm` to the gradients of some replicas, as `step` does, and return the factors."""
         if self._clip_norm is None:
-            return
+            return None
         # A float32 sum over a whole model would be less accurate than that of a rank.
         tensors = (view[rows].unsqueeze(-1) for view in self.gradients.views)
         by_tensor = [torch.linalg.vector_norm(tensor, dim=tuple(range(1, tensor.dim()))) for tensor in tensors]
@@ -269,12 +308,13 @@ class Simulator(Runner):
             weights = self.gradients.weights[rows].to(norms)
             limit = limit * weights.where(weights != 0, 1)
         factors = clipping.clip_factor(norms, limit)
-        if self.method.shares_clipping and self.n > 1:
+        if self.method.shares_clipping and self.n > 1 and not self.algorithm.centralized:
             factors = self._common_factors(norms, limit).where(norms.isfinite(), factors)
         for values in self.gradients.values:
             values[rows].mul_(factors[:, None])
-        if self.feedback:
-            self.feedback.note_clipping(self.optimizer, factors)
+        if self.gain_loop:
+            self.gain_loop.note_clipping(self.optimizer, factors)
+        return factors
 
     def _common_factors(self, norms: Tensor, limit: float | Tensor) -> Tensor:
         """Return for each replica the factor that clips the mean gradient."""
@@ -290,11 +330,12 @@ class Simulator(Runner):
     def _begin_training(self) -> None:
         """Settle the method, since the script may have set `normalizes_gradients` in the meantime."""
         self._follow_method()
-        if self.algorithm.uses_gain and not self.algorithm.chooses_groups and (problem := missing_rule(self.optimizer)):
+        if self.algorithm.uses_gain and (problem := missing_rule(self.optimizer)):
             raise ValueError(problem)
         self._has_stepped = True
-        if isinstance(self.algorithm, Fallback):
-            logger.info(describe_method(self.method, self.optimizer))
+        if self._request.is_open and isinstance(self.algorithm, MeanGradients) and not self.step_count:
+            if not self._gossip:
+                logger.info(describe_method(self.method, self.optimizer))
             # Averaging gradients would never remove differences that the script has written into the replicas.
             for buffer in self.buffers:
                 buffer[1:] = buffer[0]
@@ -305,7 +346,7 @@ class Simulator(Runner):
             self.step_count,
             self.learning_rates,
             self.state_tensors,
-            feedback=self.feedback,
+            feedback=self.gain_loop,
             blocks=self.optimizers.blocks,
         )
 
@@ -316,15 +357,21 @@ class Simulator(Runner):
             rows: the current indices of the replicas to keep.
             mixer: a mixer for the new number of replicas.
         """
+        if self._gossip:
+            assign(self.buffers, self._gossip.common_model() or self.buffers)
+            self._gossip.restart()
         self.stack.keep(rows)
         self.gradients.keep(rows)
         self.optimizers.keep(rows, self.gradients)
+        self._use_mixer(mixer)
+        if self.gain_loop:
+            self.gain_loop.resize(self.n, SimulatedMeans(self.n))
+
+    def _use_mixer(self, mixer: Mixer) -> None:
         self.replace_mixer(mixer)
         self._own_mixer = mixer
         self._four_bits = mixer if isinstance(mixer, FourBitMixer) else None
-        if self.feedback:
-            cycle = getattr(mixer, "schedule", None)
-            self.feedback.resize(self.n, SimulatedMeans(self.n), cycle if isinstance(cycle, GroupCycle) else None)
+        mixer.traffic.time_on(self.buffers)
 
     def _mark_present(self) -> None:
         """Let a replica without a gradient of its own step where the algorithm has given it one."""
@@ -343,7 +390,8 @@ class Simulator(Runner):
             "random": self.gradients.streams.states,
             "obstacle": self.gradients.obstacle,
             "compared": sorted(self.gradients.compared),
-            "feedback": self.feedback.state_dict() if self.feedback else None,
+            "feedback": self.gain_loop.state_dict() if self.gain_loop else None,
+            **({"gossip": self._gossip.state_dict()} if self._gossip else {}),
             **({"mean_gradients": self._four_bits.state_dict()} if self._four_bits else {}),
         }
 
@@ -366,10 +414,27 @@ class Simulator(Runner):
         # The two ways round differently, and the obstacle may not show again.
         self.gradients.obstacle = state.get("obstacle") or self.gradients.obstacle
         self.gradients.compared = set(state.get("compared", ()))
-        if self.feedback:
-            self.feedback.load_state_dict(state.get("feedback") or initial_state(self.feedback.size))
+        if self.gain_loop:
+            self.gain_loop.load_state_dict(state.get("feedback") or initial_state(self.gain_loop.size))
         if self._four_bits:
             self._four_bits.load_state_dict(state.get("mean_gradients", {}))
+        if self._gossip:
+            self._gossip.load_state_dict(state.get("gossip"))
+        is_of_replicas = upgrade_counters(state)["method"] not in (*WITH_EQUAL_REPLICAS, self.algorithm.name)
+        if self.algorithm.centralized and self.step_count and is_of_replicas:
+            self._merge_replicas(state.get("feedback"))
+
+    @torch.no_grad()
+    def _merge_replicas(self, feedback: Mapping[str, Any] | None) -> None:
+        """Continue from the mean of loaded replicas, which steps with the mean gradient would never bring closer."""
+        if all(torch.equal(buffer, buffer[:1].expand_as(buffer)) for buffer in self.buffers) and not feedback:
+            return
+        for buffer in self.buffers:
+            buffer[:] = mean(buffer)
+        # This also replaces the loaded tensors, which belong to the caller.
+        self.optimizers.average_states()
+        if feedback:
+            remove_gains(list(self.optimizers.blocks(fills_gradients=True)), feedback)
 
 
 def build_mixer(

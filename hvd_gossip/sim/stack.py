@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
@@ -67,6 +67,7 @@ class Stack:
         self.trained = trained
         self.changes: list[list[Change]] = [[] for _ in range(n)]
         self.has_lost_assignment = False
+        self.find_common: Callable[[], Sequence[Tensor]] = tuple
         self.layout = Layout(list(trained.values()))
         self.buffers = self.allocate()
         self.parameters = dict(zip(trained, self.views(self.buffers), strict=True))
@@ -133,7 +134,9 @@ class Stack:
     @contextmanager
     def use_mean(self) -> Iterator[nn.Module]:
         """Let the model be the mean of all replicas inside. Counters and attributes are those of the first replica."""
-        parameters = {name: mean(value) for name, value in self.parameters.items()}
+        # Replicas that look ahead have a common model, which stands for their mean.
+        rows = self.views(self.find_common() or self.buffers)
+        parameters = dict(zip(self.parameters, map(mean, rows), strict=True))
         buffers = {name: mean_of_buffer(value) for name, value in self.module_buffers.items()}
         others = self._mean_of_changed()
         with self.preserved(), self.template().use(parameters, buffers, self.changes[0]) as model:

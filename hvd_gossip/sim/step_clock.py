@@ -57,9 +57,9 @@ class StepClock:
         delay: the steps by which the models that gradients belong to are older than those that they are applied to.
         scale: messages are timed as those of a model with so many times the parameters.
         averages_later: whether what an algorithm leaves for later travels until it is needed.
-        starts_delayed: whether gossip's delayed exact averages travel during the next step, as with `overlap`.
         during_backward: whether the average is a mean of gradients that travels during the backward pass.
         during_forward: whether hidden averages must end with the forward pass, which uses their result.
+        begins_in_nodes: whether a packed mean sums within each node first.
 
     Attributes:
         mixer: averages as the mixer given, and tells the clock.
@@ -86,9 +86,9 @@ class StepClock:
         delay: int = 0,
         scale: float = 1.0,
         averages_later: bool = False,
-        starts_delayed: bool = False,
         during_backward: bool = False,
         during_forward: bool = False,
+        begins_in_nodes: bool = False,
     ) -> None:
         self._during_backward = during_backward
         self._overlapped_part = 0.0
@@ -96,7 +96,7 @@ class StepClock:
             self._overlapped_part = 1 - FORWARD_PART
         elif is_hidden:
             self._overlapped_part = FORWARD_PART if during_forward else 1.0
-        self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later, starts_delayed)
+        self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later)
         self._arrivals = np.zeros(mixer.size)
         self._compute_times = compute_times
         self._machine = machine or Machine()
@@ -107,6 +107,7 @@ class StepClock:
         self._packed_seconds = lru_cache(maxsize=64)(self._time_stages)
         self._latest = lru_cache(maxsize=64)(latest_function)
         self._nodes = tuple(replica // self._machine.ranks_per_node for replica in range(mixer.size))
+        self._stages = [stage.groups for stage in stages(mixer.size, self._nodes if begins_in_nodes else ())]
         if isinstance(mixer, MatrixMixer | GroupedMixer):
             mixer.place_on(self._nodes)
 
@@ -125,15 +126,17 @@ class StepClock:
         """
         start = self.times
         compute = self._compute_times(step) * has_batch
-        computed = start + compute
-        overlapped = self._overlapped_part * compute
-        self._averaged = computed - overlapped
+        computed = self._computed = start + compute
+        self._overlapped = self._overlapped_part * compute
+        self._is_late = False
+        self._averaged = computed - self._overlapped
         self._exchange_seconds = 0.0
         self._exchanges = 0
         yield
-        exposed = np.maximum(self._exchange_seconds - overlapped, 0)
+        exposed = np.maximum(self._exchange_seconds - self._overlapped, 0)
         # The last bucket of a mean needs the gradients of the slowest replica.
-        self.times = np.maximum(computed.max() if self._during_backward else computed, self._averaged)
+        waits_for_all = self._during_backward and not self._is_late
+        self.times = np.maximum(computed.max() if waits_for_all else computed, self._averaged)
         pace = self.pace
         for rank in np.flatnonzero(has_batch).tolist():
             pace.count_step(rank, self._staleness)
@@ -155,6 +158,15 @@ class StepClock:
         self._averaged = averaged
         self._exchange_seconds = exchange_seconds
 
+    @contextmanager
+    def after_backward(self, is_late: bool) -> Iterator[None]:
+        """Let the mean inside begin only after the computation, and after the last late mean has arrived."""
+        self._averaged = np.maximum(self._computed, self._arrivals)
+        self._overlapped = np.zeros_like(self._overlapped)
+        self._is_late = is_late
+        with self.in_background() if is_late else nullcontext():
+            yield
+
     def wait_for_background(self) -> None:
         """Let each replica wait for its background averages."""
         self._averaged = np.maximum(self._averaged, self._arrivals)
@@ -164,13 +176,12 @@ class StepClock:
         costs = (cost(len(self.times), nbytes, self._machine, 1) for cost in (ring_allreduce_cost, tree_allreduce_cost))
         self._end_average(np.full_like(self._averaged, self._averaged.max()), min(cost.seconds for cost in costs))
 
-    def packed_mean(self, nbytes: float, nodes: Nodes = ()) -> None:
-        """Wait for all replicas and the mean of their packed vectors, whose first groups are these nodes."""
-        self._end_average(np.full_like(self._averaged, self._averaged.max()), self._packed_seconds(nbytes, nodes))
+    def packed_mean(self, nbytes: float) -> None:
+        """Wait for all replicas and the mean of their packed vectors."""
+        self._end_average(np.full_like(self._averaged, self._averaged.max()), self._packed_seconds(nbytes))
 
-    def _time_stages(self, nbytes: float, nodes: Nodes) -> float:
-        n = len(self.times)
-        return staged_mean_seconds(n, [stage.groups for stage in stages(n, nodes)], nbytes, self._machine)
+    def _time_stages(self, nbytes: float) -> float:
+        return staged_mean_seconds(len(self.times), self._stages, nbytes, self._machine)
 
     def gossip(self, topology: Topology, nbytes: float, group_size: int = 1, is_compressed: bool = False) -> None:
         """Wait for the in-neighbors and their messages; of groups, for an allreduce within each group before.
@@ -181,9 +192,6 @@ class StepClock:
             group_size: replicas of a group.
             is_compressed: whether these are 16 bits in place of 32.
         """
-        if topology.is_allreduce:
-            self.allreduce(2 * nbytes if is_compressed else nbytes)
-            return
         groups = self._averaged.reshape(-1, group_size).max(axis=1)
         width = 2 if is_compressed else 4
         seconds = self._group_cost(topology, group_size, nbytes / width, self._machine, width).seconds
@@ -269,7 +277,6 @@ class ClockedMixer(DelegatingMixer):
         compression: the dtype that exchanged values are rounded to, or None.
         scale: as for the clock.
         averages_later: likewise.
-        starts_delayed: likewise.
     """
 
     def __init__(
@@ -279,23 +286,17 @@ class ClockedMixer(DelegatingMixer):
         compression: torch.dtype | None,
         scale: float,
         averages_later: bool,
-        starts_delayed: bool = False,
     ) -> None:
         super().__init__(mixer)
         self._clock, self._compression = clock, compression
         self._graph_of: Callable[[Any], Topology] = lambda schedule: schedule(0, 0)
         self._scale, self._averages_later = scale, averages_later
-        self._starts_delayed = starts_delayed
-        self._has_delayed = False
         self._late: Work | None = None
+        self.after_backward = clock.after_backward
 
     def set_round(self, round: int, epoch: int) -> None:
         super().set_round(round, epoch)
         self._graph_of = lambda schedule: schedule(round, epoch)
-
-    def set_partition(self, round: int, level: int) -> None:
-        super().set_partition(round, level)
-        self._graph_of = lambda cycle: cycle.partition(round, level)
 
     def can_overlap(self, average: Average) -> bool:
         return self._averages_later
@@ -305,18 +306,11 @@ class ClockedMixer(DelegatingMixer):
         work = super().start_packed(packed)
         nbytes = sum(map(self._timed_length, packed.vectors))
         with self._clock.in_background() if in_background else nullcontext():
-            self._clock.packed_mean(nbytes, packed.nodes)
+            self._clock.packed_mean(nbytes)
         if not in_background:
             return work
         self._late = ClockedWork(work, self._clock)
         return self._late
-
-    def start_delayed(self, average: Average) -> None:
-        """Start an average on the clock only. The next `mix` computes it, which saves a copy of all replicas."""
-        if self._starts_delayed:
-            with self._clock.in_background():
-                self._time_mix(average.buffers)
-            self._has_delayed = True
 
     def start(self, average: Average, out: Buffers | None = None) -> Work:
         """Compute the average at once; on the clock it runs in the background if the algorithm's averages are late."""
@@ -330,13 +324,6 @@ class ClockedMixer(DelegatingMixer):
 
     def mix(self, buffers: Buffers) -> None:
         super().mix(buffers)
-        if self._has_delayed:
-            self._has_delayed = False
-            self._clock.wait_for_background()
-        else:
-            self._time_mix(buffers)
-
-    def _time_mix(self, buffers: Buffers) -> None:
         nbytes = sum(map(self._timed_bytes, buffers))
         if isinstance(self._mixer, MatrixMixer | GroupedMixer):
             schedule = self._mixer.schedule

@@ -30,6 +30,7 @@ from hvd_gossip.torch.engine.registry import (
     kept_weights_of,
     parameters_restored,
     replacing,
+    show_common_models,
 )
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
 from hvd_gossip.utils.tensors import buckets_of, norms
@@ -208,9 +209,10 @@ def describe_different_buffer(ranks: World, model: nn.Module, operation: str) ->
 def averaged(model: nn.Module, batches: Iterable[Any] | None = None) -> Iterator[nn.Module]:
     """Temporarily replace the model with the average of all replicas.
 
-    Inside the block, parameters and floating-point buffers hold `(1/n) sum_i x_i`. On exit, each replica is restored
-    bit for bit, so any training inside the block is lost. Frozen parameters and buffers that are equal on all ranks are
-    not averaged, and neither are buffers with `persistent=False`.
+    Inside the block, parameters and floating-point buffers hold `(1/n) sum_i x_i`. With gossip without a graph, the
+    parameters are those of the common model. On exit, each replica is restored bit for bit, so any training inside the
+    block is lost. Frozen parameters and buffers that are equal on all ranks are not averaged, and neither are buffers
+    with `persistent=False`.
 
     Every rank must enter the block. It keeps one extra copy of the trained parameters and the buffers in memory, and
     another copy of the model while it recomputes statistics.
@@ -259,6 +261,7 @@ def temporary_mean(
     places = [] if keeps_writes else list(buffer_places(model))
     entered: list[int] = []
     try:
+        show_common_models(model)
         replace_corrupt_buffers(ranks, tensors)
         take_means(ranks, parts, kept)
         with parameters_restored():
@@ -374,6 +377,7 @@ def merge(model: nn.Module, batches: Iterable[Any] | None = None) -> nn.Module:
     ranks = world.current()
     check_averageable(model, "hvd.merge")
     named = named_averageable(model)
+    show_common_models(model)
     replace_corrupt_buffers(ranks, named)
     parts, _ = split_model(ranks, named)
     with ExitStack() as stack:

@@ -3,7 +3,8 @@
 There the backward pass ends with the mean. Ours must not wait for other ranks, so these functions do. Until the
 passes that a script has declared are complete, they stay local, as they do under DDP's `no_sync`.
 
-Ranks that gossip keep their own gradients. With SGD, they clip these by the factor that clips the mean.
+Ranks that gossip keep their own gradients. Without a graph, these functions leave them as they are, and the step clips
+the mean once it has arrived. On a graph and with SGD, they clip by the factor that clips the mean.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from torch import Tensor
 from hvd_gossip.comm.runtime import job, stall
 from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.torch.engine.backward_passes import Stage
+from hvd_gossip.torch.engine.deferred_clipping import Norm
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.short_group import ShortGroup
 from hvd_gossip.utils.torch_internals import (
@@ -34,8 +36,8 @@ __all__ = ["follow_clipping"]
 
 _runners: weakref.WeakKeyDictionary[OptimizerRunner, None] = weakref.WeakKeyDictionary()
 """In the order of their creation, which is the same on all ranks."""
-_other_norm: Tensor | None = None
-"""The last result of `get_total_norm`, unless that was a 2-norm."""
+_last_norm: Norm | None = None
+"""The last call of `get_total_norm`."""
 
 MIN_READING_LIMIT = 1e6
 """Gossiping ranks take a call with this limit for a way to read the norm, which one of them may do alone."""
@@ -135,24 +137,36 @@ def note_clipping(parameters: Sequence[Tensor], limit: object, norm: Tensor) -> 
             passes.note_local_clipping()
 
 
-def clip_own_gradients(parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> None:
+def clip_own_gradients(parameters: list[Tensor], limit: float | Tensor, norm: Tensor) -> None:
     """Pass a call of `clip_grads_with_norm_` on to the runners that take allreduce's step sizes."""
     if not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
         return
+    measured = _last_norm if _last_norm and _last_norm.value is norm else Norm(norm, 2.0, None)
     for runner in runners_in_use():
         probe = runner.gradient_probe
         if not runner.algorithm.uses_gain or not (clip := probe.clip_of(parameters, limit, norm)):
             continue
         probe.first_clip = probe.first_clip or clip
         # A sketch tells nothing about other norms. The step refuses these, as it does clipping by hand.
-        if runner.method.shares_clipping and norm is not _other_norm and not runner.backward_passes.is_superseded:
+        if runner.method.shares_clipping and measured.type == 2 and not runner.backward_passes.is_superseded:
             runner.clip_together(clip)
+    defer_clipping(parameters, limit, measured)
 
 
 @disable_dynamo
-def note_norm(norm: Tensor, norm_type: float | str) -> None:
-    global _other_norm
-    _other_norm = None if float(norm_type) == 2 else norm
+def defer_clipping(parameters: list[Tensor], limit: float | Tensor, norm: Norm | None = None) -> None:
+    """Leave the clipping of the gradients that gossip averages to its step, and remove their parameters from a list."""
+    for runner in runners_in_use():
+        probe = runner.gradient_probe
+        if not runner.defers_clipping or not probe.deferred.concerns(parameters) or not probe.clips_whole_gradient():
+            continue
+        parameters[:] = probe.deferred.add(parameters, float(limit), norm)
+
+
+@disable_dynamo
+def note_norm(norm: Tensor, norm_type: float | str, count: int) -> None:
+    global _last_norm
+    _last_norm = Norm(norm, float(norm_type), count)
 
 
 @disable_dynamo
@@ -180,6 +194,10 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
         if may_break_graph() and (group := average_parameters(listed, name, limit)):
             local = functools.partial(clip, listed, *arguments, **options)
             return group.clip(local, again=functools.partial(clip_mean, listed, *arguments, **options))
+        if name == "clip_grad_value_" and listed and may_break_graph():
+            defer_clipping(listed, arguments[0] if arguments else options["clip_value"])
+            if all(parameter.grad is None for parameter in listed):
+                return None
         # PyTorch warns of an empty generator.
         return clip(listed or parameters, *arguments, **options)
 
@@ -192,7 +210,7 @@ def measuring_mean(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
         if not may_break_graph():
             return measure(listed, *arguments, **options)
         norm = measure(average_gradients(listed), *arguments, **options)
-        note_norm(norm, arguments[0] if arguments else options.get("norm_type", 2))
+        note_norm(norm, arguments[0] if arguments else options.get("norm_type", 2), len(listed))
         return norm
 
     return measure_mean

@@ -189,6 +189,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Load a state that was saved by a distributed or a plain optimizer."""
         # The end of an average corrects the momentum, which must be the old one.
         self.gossip.finish()
+        self.gossip.finish_late_step()
         state_dict = detach_state(state_dict)
         if reordered := in_own_order(state_dict, names_by_group(self.gossip.optimizer, self.gossip.parameters.names)):
             state_dict = reordered

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.compatibility import (
     Options,
     allreduce_backend_of,
@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.compatibility import (
     momentum_of,
     option_warnings,
 )
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.optimizer_kinds import has_momentum
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.method_choice import Method, Request, choose_method
@@ -79,15 +80,15 @@ def DistributedOptimizer(
 
     By default, each step applies the wrapped optimizer's own update to the mean gradient of all ranks, as with Horovod.
     The mean is exact within a node, takes 4 bits per value between nodes, and overlaps with the backward pass. With
-    `algorithm="gossip"`, each rank steps with its own gradient, and the ranks average their parameters.
+    `algorithm="gossip"`, the mean may arrive one step late, and each rank looks ahead with its own gradient meanwhile.
 
     Args:
-        optimizer: any `torch.optim.Optimizer`. Gossip and named algorithms move its parameters into flat buffers. If
+        optimizer: any `torch.optim.Optimizer`. Methods that average parameters move them into flat buffers. If
             `fully_shard` has sharded them, the ranks of their mesh form one replica, and ranks that hold the same shard
             average with each other.
         named_parameters: `model.named_parameters()`. The names pair the parameters of different ranks and of a loaded
             state. A group whose order differs between ranks is sorted by name.
-        compression: one of `Compression`, or its name. With "auto", the default and "gossip" send a few bits per value
+        compression: one of `Compression`, or its name. With "auto", the default and "gossip" send 4 bits per value
             between nodes, and everything else is exact, as with "none". "fp16" and "bf16" send 16-bit floats, and
             "int4" averages gradients in 4 bits between all ranks. `algorithm="allreduce"` does not support "bf16".
             L-BFGS gets exact means instead of 4 bits.
@@ -106,11 +107,11 @@ def DistributedOptimizer(
             needs a graph, "auto" is "exponential" on one node; on several nodes, it sends one model per node and step.
         algorithm: "auto" is "mean", unless another argument needs replicas that differ. With `graph`, `group_size` or
             `fit_to_link`, it is "gossip", which there means D-PSGD with allreduce's step sizes and corrected momentum.
-            Otherwise "gossip" takes the options of `AdaptiveGroups`, as in "gossip:tolerance=0.03". "allreduce", the
-            other names in `hvd_gossip.algorithms`, and an `Algorithm` run as they are defined.
+            Otherwise "gossip" takes the options `tolerance` and `delay`, as in "gossip:tolerance=0.03". "allreduce",
+            the names in `hvd_gossip.algorithms`, and an `Algorithm` run as they are defined.
         allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".
-        overlap: pass the model to average during its forward and backward passes. Few-bit averages do not need this. On
-            several nodes, other averages of "gossip" may then arrive one step late.
+        overlap: pass the model to average during its forward and backward passes. Without a graph, this only lets the
+            mean of "gossip" arrive late between nodes even if it does not take 4 bits.
         parts: modules of that model. Each one then waits only for the average of its own parameters.
         group_size: the number of consecutive ranks that form a group and hold its mean, or "node" for the ranks of a
             node. `graph` then connects groups instead of ranks.
@@ -199,9 +200,10 @@ def DistributedOptimizer(
             warn_user(message)
         warn_of_short_steps(method.algorithm, optimizer, replicas)
     allreduce_backend = allreduce_backend_of(method.algorithm, options)
-    # The mean and the fallback depend on `normalizes_gradients`, which the ranks compare in the first step.
+    # The method depends on `normalizes_gradients`, which the ranks compare in the first step.
     named = choose_method(request._replace(is_script=False, spans_nodes=False)).algorithm
-    dtype = options.compression or implied_compression(optimizer, named)
+    # An open request may turn to a graph later. The mean has a format of its own.
+    dtype = options.compression or implied_compression(optimizer, DPSGD() if request.is_open else named)
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else named.name,
@@ -210,7 +212,7 @@ def DistributedOptimizer(
             "the algorithm's momentum correction": named.capabilities.corrects_momentum,
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
-            "whether compression is 'auto'": is_auto(compression) and (request.is_open or type(named) is MeanGradients),
+            "whether compression is 'auto'": is_auto(compression) and isinstance(named, MeanGradients),
             "op": op,
             "group_size": group_size,
             "overlap": overlap is not None,
@@ -276,18 +278,17 @@ def DistributedOptimizer(
 
 
 def first_steps(request: Request, method: Method, options: Options) -> tuple[Algorithm, Options]:
-    """Return what has to be checked now. The limits of gossip are checked again if a default turns to it later."""
-    if not isinstance(method.algorithm, Fallback):
-        return method.algorithm, options
-    gossip = choose_method(request._replace(is_script=False)).algorithm
-    return gossip, options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
+    """Return what has to be checked now. Gossip has the same options if the optimizer makes it take the mean."""
+    if request.is_open and not request.implies_mean:
+        return choose_method(request).algorithm, options
+    return method.algorithm, options
 
 
 def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> torch.dtype | None:
     """Return the dtype of a 16-bit model that is averaged in float32, so that it sends no more bytes than it has."""
     parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
     is_narrow_model = len({parameter.dtype for parameter in parameters}) == 1 and is_narrow(parameters[0])
-    can_compress = method.capabilities.allows_compression and not (method.centralized or getattr(method, "bits", None))
+    can_compress = method.capabilities.allows_compression and not method.centralized
     return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
 
 

@@ -108,7 +108,8 @@ class GossipTrainer(Trainer):
         # In a second call of `train`, accelerate has wrapped it.
         if runner_of(optimizer) is None:
             self.optimizer: Any = hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._gossip)
-            if not self.optimizer.gossip.requested_algorithm.centralized:
+            method = self.optimizer.gossip.method
+            if method.may_delay or not method.algorithm.centralized:
                 # Counting the tokens of all ranks would make every step wait for the slowest one.
                 self.args.average_tokens_across_devices = False
         return self.optimizer

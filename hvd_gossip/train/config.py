@@ -18,7 +18,7 @@ from hvd_gossip.algorithms.registry import GOSSIP, MEAN
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.migrations.runs import stored_options
+from hvd_gossip.migrations.runs import continued_options, stored_options
 from hvd_gossip.mixing.dtypes import INT4, compression_dtype
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
@@ -302,7 +302,7 @@ def default_run(config: TrainConfig, n: int) -> str:
     """Return a run folder named after the main options."""
     method = method_of(config).algorithm
     # Stored runs of local SGD and similar methods have their unused graph in the name, and must still be found.
-    graph = "" if method.centralized or method.chooses_groups else f"-{config.graph}"
+    graph = "" if method.centralized else f"-{config.graph}"
     wire = "" if config.compression in (AUTO, "none") else f"-{config.compression}"
     wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"
@@ -340,8 +340,9 @@ def stored(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def with_plain_compression(values: dict[str, Any]) -> dict[str, Any]:
-    """Replace the compression "auto" by "none", except for the mean. Gossip stores few bits in its algorithm."""
-    is_plain = values.get("compression") == AUTO and values.get("algorithm") != MEAN
+    """Replace the compression "auto" by "none", except for the methods that take 4 bits between nodes."""
+    name = str(values.get("algorithm")).partition(":")[0]
+    is_plain = values.get("compression") == AUTO and name not in (MEAN, GOSSIP)
     return values | {"compression": "none"} if is_plain else values
 
 
@@ -352,7 +353,7 @@ def identity(config: TrainConfig) -> dict[str, Any]:
 
 def differences(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Return the forbidden differences of two flat configurations, each as text."""
-    before = with_plain_compression(old)
+    before = with_plain_compression(continued_options(old, new))
     after = with_plain_compression(new)
     names = sorted((old.keys() | new.keys()) - set(RESUMABLE_OPTIONS))
     return [

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.tasks import Metric, Samples, is_user_task
 from hvd_gossip.tasks.validation import SelectedSamples
 from hvd_gossip.train.backends.base import Backend
@@ -181,7 +182,7 @@ class DivergenceCheck:
             return
         self._warn_of_test_set(record)
         self.warn_of_average(record)
-        if self._setup.algorithm.centralized and record["consensus_distance"] > APART:
+        if has_equal_replicas(self._setup.algorithm) and record["consensus_distance"] > APART:
             self._warn(
                 "apart",
                 f"The replicas differ under allreduce (consensus distance {record['consensus_distance']:.3g}), which "

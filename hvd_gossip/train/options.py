@@ -139,14 +139,14 @@ class TrainConfig:
     blstm, blstm_small or tdnn for speech (default: the task's default model)."""
     graph: str = "auto"
     """The communication graph (topology), as NAME:option=value,…; see hvd-gossip graph --help. Random graphs use the
-    seed. With auto, gossip chooses its own groups; other algorithms use exponential on a single node, and on
+    seed. With auto, gossip uses no graph; other algorithms use exponential on a single node, and on
     several nodes a graph that sends one model per node and step. ada without options goes from min(n - 1, 112)
     neighbors to 2 within the run. A resumed run keeps its graph."""
     algorithm: str = "auto"
-    """The training algorithm, as NAME:option=value,…. gossip tracks allreduce. Without a graph, it takes options as in
-    gossip:tolerance=0.03. mean averages gradients, in 4 bits between nodes. auto is gossip, or allreduce with
-    compression int4. With graph, group_size or fit_to_link, gossip is D-PSGD with the step sizes of allreduce and
-    corrected momentum. adaptive_groups is gossip with exact averages. A resumed run keeps its algorithm.
+    """The training algorithm, as NAME:option=value,…. mean averages gradients, in 4 bits between nodes. gossip does so
+    too, but one step late where that is safe, and takes options as in gossip:tolerance=0.03. auto is gossip, or
+    allreduce with compression int4. With graph, group_size or fit_to_link, gossip is D-PSGD with the step sizes of
+    allreduce and corrected momentum. A resumed run keeps its algorithm.
     The other choices are dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
     (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
     delay_by_one, delayed (stale gradients), diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd,
@@ -158,10 +158,10 @@ class TrainConfig:
     compression: Literal["auto", "none", "bf16", "fp16", "int4"] = "auto"
     """Reduced precision for communication. bf16 and fp16 apply to parameters, or to gradients with allreduce (fp16
     only). int4 selects allreduce with gradients in 4 bits, as DistributedOptimizer sends them between nodes by default.
-    It does not need Horovod. auto is none, except that train gossips with a few bits per parameter on several nodes."""
+    It does not need Horovod. auto is none, except that mean and gossip send 4 bits between nodes."""
     overlap: bool = False
     """Whether to overlap communication with the forward and backward passes. Results do not change, except that
-    gossip may then apply averages between nodes one step late."""
+    gossip may then take late steps between nodes with any compression."""
     group_size: str | None = None
     """Number of ranks per group, or node for one group per node. Ranks average exactly within a group, and the groups
     average over the graph (default: no groups)."""

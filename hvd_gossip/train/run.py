@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from hvd_gossip.algorithms.base import uses_graph
-from hvd_gossip.algorithms.registry import GOSSIP
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
@@ -74,8 +74,7 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     config = from_first(ranks, partial(setup.keep_recipe, config, size))
     ada_rule = from_first(ranks, partial(adaptive_graph.choose_rule, config, size))
     task = share_task(config, ranks, size) if config.task in LOADED_ONCE else None
-    is_open = from_first(ranks, partial(setup.may_fall_back, config, size, typed))
-    build = partial(setup.build, config, size, task, ada_rule, is_open)
+    build = partial(setup.build, config, size, task, ada_rule)
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(build))
     parts = parts._replace(name=name_of(typed, parts.config))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
@@ -88,9 +87,7 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
 
 def name_of(typed: str, config: TrainConfig) -> str:
     """Return the name of a run's method: what the user has typed, or what "auto" has become."""
-    if typed != AUTO:
-        return typed
-    return GOSSIP if setup.method_of(config).chooses_groups else configuration.typed_name(config)
+    return configuration.typed_name(config) if typed == AUTO else typed
 
 
 def share_task(config: TrainConfig, ranks: World, size: int) -> Task:
@@ -151,11 +148,11 @@ def simulate(config: TrainConfig) -> Path:
     typed = config.algorithm
     config = setup.choose_algorithm(config, n, prefix=SIMULATED)
     if config.run is None:
-        if config.graph == AUTO and not setup.method_of(config).chooses_groups:
+        if config.graph == AUTO and not isinstance(setup.method_of(config), Gossip):
             config = dataclasses.replace(config, graph=DENSE)
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
-    parts = setup.build(config, n, is_open=setup.may_fall_back(config, n, typed))
+    parts = setup.build(config, n)
     parts = parts._replace(config=with_vmap_defaults(config, parts.config, parts.task.recipe))
     parts = parts._replace(name=name_of(typed, parts.config))
     configuration.check_simulated(parts.config)

@@ -18,13 +18,12 @@ from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options
-from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
-from hvd_gossip.algorithms.method_choice import Request, choose_method
+from hvd_gossip.algorithms.gossip import Gossip
+from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.algorithms.registry import MEAN
 from hvd_gossip.graphs import Schedule, schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
-from hvd_gossip.migrations.runs import Conventions
+from hvd_gossip.migrations.runs import Conventions, earlier_gossip_folder, has_fallen_back
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
@@ -33,8 +32,8 @@ from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.train import adaptive_graph, config as configuration, own_recipe, recipe
 from hvd_gossip.train.adaptive_graph import AdaRule
 from hvd_gossip.train.neighbors import count_neighbors
-from hvd_gossip.train.optimizers import create_optimizer, mark_hidden_layers
-from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
+from hvd_gossip.train.optimizers import mark_hidden_layers
+from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
 from hvd_gossip.utils.seeding import Seeds
@@ -97,20 +96,14 @@ class Setup(NamedTuple):
         return largest_average if self.config.lr.scaling == "neighbors" and self.has_graph else None
 
 
-def build(
-    config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRule | None = None, is_open: bool = False
-) -> Setup:
+def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRule | None = None) -> Setup:
     """Build the parts of a run on n replicas. Its task is loaded and its rule for Ada chosen, unless they are given.
-
-    `is_open` is the result of `may_fall_back`, which is needed if `choose_algorithm` has replaced the user's algorithm.
 
     Raises:
         ValueError: values that are impossible or contradict each other, or data that is missing.
     """
     configuration.check_values(config, n)
-    typed = config.algorithm
-    config = choose_graph(choose_algorithm(config, n) if typed == AUTO else config, n)
-    is_open = is_open or may_fall_back(config, n, typed)
+    config = choose_graph(choose_algorithm(config, n) if config.algorithm == AUTO else config, n)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
     task = task or load_task(config, n)
@@ -121,10 +114,6 @@ def build(
     check_samples(task, config, n)
     config = keep_recipe(config, n)
     resolved = configuration.resolve(config, task, n)
-    if is_open and lacks_rule(resolved.optimizer):
-        # The mean overlaps with the backward pass by itself.
-        config = dataclasses.replace(config, algorithm=MEAN, compression=resolved.compression, overlap=False)
-        resolved = configuration.resolve(config, task, n)
     recipe.check_rate(config, task)
     task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
     own_recipe.check_options(resolved, task)
@@ -143,20 +132,6 @@ def build(
         task = dataclasses.replace(task, models=models)
     conventions = run_folder.read_conventions(first_part(resolved, n))
     return Setup(resolved, task, method, graph, conventions, epoch_samples=epoch_samples)
-
-
-def may_fall_back(config: TrainConfig, n: int, typed: str) -> bool:
-    """Return whether the user has asked for gossip, and the run has not begun with it."""
-    if not (Request(typed).is_open and method_of(config).chooses_groups):
-        return False
-    path = configuration.run_path(config, n) / run_folder.CONFIG
-    return not path.exists() or run_folder.read_config(path).get("algorithm") == MEAN
-
-
-def lacks_rule(optimizer: OptimizerConfig) -> bool:
-    """Return whether gossip has no rule for a built-in optimizer. `own_recipe.prepare` checks that of a task."""
-    parameters = nn.Linear(1, 1, device="meta").parameters()
-    return optimizer.name != OWN and not has_tested_rule(create_optimizer(optimizer, parameters, lr=1.0))
 
 
 def count_steps(config: TrainConfig, task: Task, n: int) -> int:
@@ -296,9 +271,15 @@ def choose_algorithm(config: TrainConfig, n: int, spans_nodes: bool | None = Non
     folder = configuration.run_path(config, n)
     if config.run is None:
         folder = folder.with_name(prefix + folder.name)
+        if not folder.exists() and (earlier := earlier_gossip_folder(folder, prefix + config.task)).exists():
+            folder = earlier
     path = folder / run_folder.CONFIG
-    method = choose_method(request, continued=run_folder.read_config(path).get("algorithm") if path.exists() else None)
-    if method.algorithm.chooses_groups or method.spec == MEAN:
+    stored = run_folder.read_config(path) if path.exists() else {}
+    if request.is_open and has_fallen_back(stored):
+        kept = {name: stored[name] for name in ("algorithm", "compression", "overlap")}
+        return dataclasses.replace(config, run=config.run or str(folder), **kept)
+    method = choose_method(request, continued=stored.get("algorithm"))
+    if isinstance(method.algorithm, Gossip) or method.spec == MEAN:
         # The name of the folder must not depend on the nodes.
         config = dataclasses.replace(config, run=config.run or str(folder))
     return configuration.with_method(config, method)
@@ -312,7 +293,7 @@ def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> Trai
         n: the number of replicas.
         nodes: the node of each of them (default: there is one).
     """
-    if config.graph != AUTO or method_of(config).chooses_groups:
+    if config.graph != AUTO or isinstance(method_of(config), Gossip):
         return config
     graph = automatic_graph(method_of(config), nodes or [0] * n, config.group_size is not None)
     # Other nodes than before must find the same folder; one node names it after its graph.
@@ -365,13 +346,8 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
         ValueError: names the algorithm, what it needs, and what it got.
     """
     method = method_of(config)
-    graph: Schedule
-    if method.chooses_groups:
-        # These are the nodes of a simulation; ranks find out their own.
-        graph = GroupCycle([replica // config.clock.ranks_per_node for replica in range(n)])
-    else:
-        spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
-        graph = schedule(spec, configuration.graph_size(config, n), config.seed)
+    spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
+    graph = schedule(spec, configuration.graph_size(config, n), config.seed)
     optimizer = configuration.with_optimizer(config).optimizer
     if optimizer.name == "sgd":
         check_options(method, Options(momentum=optimizer.momentum or 0.0))

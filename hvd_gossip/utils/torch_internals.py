@@ -18,7 +18,7 @@ import sys
 import threading
 import traceback
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from itertools import repeat
@@ -51,6 +51,7 @@ __all__ = [
     "call_before_state_dict",
     "called_method",
     "calling_scaler",
+    "calling_step_hooks",
     "count_collectives",
     "count_tensors",
     "create_gloo_on_loopback",
@@ -96,6 +97,7 @@ __all__ = [
     "sparse_entries",
     "start_batch",
     "step_hooks",
+    "step_without_hooks",
     "store_and_timeout",
     "take_step_hooks",
     "tensor_hooks",
@@ -357,6 +359,24 @@ def take_step_hooks(optimizer: torch.optim.Optimizer) -> tuple[dict[int, Any], d
     return before, after
 
 
+@contextmanager
+def calling_step_hooks(optimizer: Any) -> Iterator[None]:
+    """Call the hooks of an optimizer's step around the block, as `step` would."""
+    module = sys.modules["torch.optim.optimizer"]
+    for hook in [*module._global_optimizer_pre_hooks.values(), *optimizer._optimizer_step_pre_hooks.values()]:
+        hook(optimizer, (optimizer,), {})
+    yield
+    for hook in [*optimizer._optimizer_step_post_hooks.values(), *module._global_optimizer_post_hooks.values()]:
+        hook(optimizer, (optimizer,), {})
+
+
+def step_without_hooks(optimizer: torch.optim.Optimizer) -> None:
+    """Take the step of an optimizer's own class, without the wrapper that calls its hooks."""
+    steps = [vars(kind)["step"] for kind in type(optimizer).__mro__ if "step" in vars(kind)]
+    step = next(step for step in steps if not getattr(step, "_is_distributed", False))
+    (step.__wrapped__ if getattr(step, "hooked", False) else step)(optimizer)
+
+
 def register_first_post_hook(optimizer: torch.optim.Optimizer, hook: Callable[..., None]) -> RemovableHandle:
     """Register a hook that runs after the step, and before all other hooks."""
     handle = optimizer.register_step_post_hook(hook)
@@ -373,8 +393,8 @@ def call_before_state_dict(optimizer: torch.optim.Optimizer, hook: Callable[[Any
 
 
 def mark_step_as_wrapped[Function: Callable[..., Any]](step: Function) -> Function:
-    """Keep schedulers and `Optimizer` itself from wrapping a `step` method."""
-    vars(step).update(_wrapped_by_lr_sched=True, hooked=True)
+    """Keep schedulers and `Optimizer` itself from wrapping the `step` of a distributed optimizer."""
+    vars(step).update(_wrapped_by_lr_sched=True, hooked=True, _is_distributed=True)
     return step
 
 
@@ -395,8 +415,11 @@ def may_break_graph() -> bool:
 
 @functools.cache
 @patching("clip_grads_with_norm_", "With clipped SGD, use algorithm='mean'")
-def call_before_clipping(listener: Callable[[Sequence[Tensor], Any, Tensor], None]) -> None:
-    """From now on, call a function with the parameters, the limit and the norm before PyTorch clips by that norm."""
+def call_before_clipping(listener: Callable[[list[Tensor], Any, Tensor], None]) -> None:
+    """From now on, call a function with the parameters, the limit and the norm before PyTorch clips by that norm.
+
+    The function may remove parameters from the list.
+    """
     untraced = disable_dynamo(listener)
 
     def wrap(clip: Callable[..., None]) -> Callable[..., None]:

@@ -205,8 +205,6 @@ if __name__ == "__main__":
     process.after_exit_handlers(partial(keep_libraries, libraries))
     # The first parser is slow: it imports what reads the docstrings of options.
     sys.modules["hvd_gossip.cli.parsers"].make_parser("train")
-    for ranks in range(1, 5):
-        sys.modules["hvd_gossip.graphs.families.group_cycle"].draw_orders(ranks)
     if os.fork() == 0:
         listener, other = other, listener
         for name in WHOLE_PACKAGE:

@@ -19,7 +19,7 @@ def slow(*values):
     [
         ("", "bench_graphs.py --n 100 --repeat 1", "ring"),
         ("", "bench_simulator.py -n 8 --repeat 1 --graph ring", "ring"),
-        ("", "packing.py --mebibytes 1", "gossip, 4 bits"),
+        ("", "packing.py --mebibytes 1", "shared squares"),
         slow("", "bench_simulator.py -n 8 --repeat 1 --dropout", "transformer"),
         slow("", "speech_memory.py --hours 0.05", "0.05 hours, training rank"),
         slow("", "speech_memory.py --hours 0.05 --kaldi", "0.05 hours, training rank"),
@@ -28,7 +28,7 @@ def slow(*values):
         slow("mpirun -n 2", "default_step.py --seconds 0.5", "AdamW"),
         slow("mpirun -n 2", "interfaces.py --sizes small --seconds 0.5", "hvd.broadcast"),
         slow("mpirun -n 2 --with-ft ulfm", "recovery_cost.py --turns 2 --milliseconds 1", "ResNet-20"),
-        slow("mpirun -n 2", "step_overhead.py --seconds 1", "gossip in few bits"),
+        slow("mpirun -n 2", "step_overhead.py --seconds 1", "gossip, late in 4 bits"),
     ],
 )
 def test_benchmark_prints_a_measurement(launcher, command, row, tmp_path, monkeypatch):

@@ -19,9 +19,8 @@ def test_less_than_two_models_leave_each_of_three_unequal_hosts(run):
     models = dict(map(json.loads, job.out.splitlines()))
     for rank, ranks_of_host in ((0, 2), (2, 2), (4, 1)):
         expected = {
-            "pairs of nodes": ranks_of_host - 1,
             "all nodes": 4 / 3,
-            "all nodes, bf16": 2 / 3,
+            "all nodes, bf16": 1,
             "complete": ranks_of_host * (5 - ranks_of_host) * 2 / 5,
         }
         # Headers and acknowledgments count too.

@@ -61,7 +61,7 @@ def test_hosts_come_and_go_and_only_a_death_loses_steps(tmp_path, training, algo
     for old, new in pairwise(steps):
         assert old["process"] == new["process"] or new["loss"] < 2 * old["loss"] + 0.05
     assert steps[-1]["loss"] < steps[0]["loss"] / 10
-    assert all(step["bits"] for step in steps if step["size"] > 1) == (algorithm == "gossip")
+    assert all(step["bits"] for step in steps if step["size"] > 1)
 
 
 @needs_hosts

@@ -7,7 +7,7 @@ from harness import SCRIPTS, finish, start
 
 D2 = {"algorithm": "d2", "graph": "ring:weights=lazy"}
 SEQUENCES = {
-    "open sums": [{"algorithm": "gossip"}, {"overlap": True, "algorithm": "adaptive_groups:delay=true"}, D2],
+    "open sums": [{"algorithm": "gossip"}, {"overlap": True, "algorithm": "gossip:delay=true"}, D2],
     "mean gradients": [{}, {"compression": "int4"}],
     # Messages of the first optimizer would reach the communicators that the groups of the second one build.
     "late messages": [{"algorithm": "adpsgd", "graph": "ring"}, {"algorithm": "adpsgd", "group_size": 2}],

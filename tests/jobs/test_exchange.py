@@ -136,8 +136,8 @@ def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
                 assert [0, *curve["seconds"]][-2] < curve["seconds_to_target"] <= curve["seconds"][-1]
             else:
                 assert curve["seconds_to_target"] is None and curve["seconds"][-1] >= 0.4
-    # The first turn has the same steps for all, and gossip between two ranks is their mean.
-    for name in ("default, mean gradient", "gossip, adaptive groups"):
+    # The first turn has the same steps for all, and gossip on one node is the exact mean.
+    for name in ("default, mean gradient", "gossip"):
         for ours, theirs in zip(race[name], race["DistributedDataParallel"], strict=True):
             assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
 
@@ -159,7 +159,7 @@ def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
 
 
 def test_each_method_takes_the_shortest_schedule_that_reaches_full_accuracy(cli, tmp_path):
-    methods = ["ddp:buckets=2", "gossip:overlap=true,algorithm=(adaptive_groups:delay=true)", "local_sgd:period=500"]
+    methods = ["ddp:buckets=2", "gossip:overlap=true,algorithm=(gossip:delay=true)", "local_sgd:period=500"]
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--steps=[60,2]", f"--methods={json.dumps(methods)}"]
     cli(2, "bench", *options, "--dirichlet=0.05", "--json", tmp_path / "race.json").check()
     [ddp], [gossip], [alone] = json.loads((tmp_path / "race.json").read_text())["race"].values()

@@ -45,11 +45,11 @@ def test_the_check_of_sharded_replicas_says_why_it_is_skipped(run):
 
 
 @pytest.mark.exhaustive
-def test_the_benchmark_of_sharded_replicas_holds_gossip_at_pairs():
+def test_the_benchmark_of_sharded_replicas_times_gossip_beside_hsdp():
     options = ["--shard_size", "2", "--width", "16", "--layers", "2", "--seconds", "0"]
     job = finish(start(4, "python", CHECK.with_name("sharded_step.py"), *options)).check()
     assert re.search(r"^HSDP .* ms +1\.00 ", job.out, re.MULTILINE)
-    assert re.search(r"^gossip at pairs .* 2 in 100% of steps$", job.out, re.MULTILINE)
+    assert re.search(r"^gossip .* ms ", job.out, re.MULTILINE)
 
 
 def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
@@ -57,16 +57,6 @@ def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
     for method in ("optimizer", "hook"):
         few, many = calls[method]
         assert 0 < many <= few
-
-
-@pytest.mark.parametrize("optimizer", ["adamw", pytest.param("sgd", marks=pytest.mark.exhaustive)])
-def test_no_method_adds_more_than_8_calls_per_tensor_and_2000_per_step(run, optimizer, monkeypatch):
-    # A profiler sees every call, which takes long on a busy machine.
-    monkeypatch.setattr("harness.LIMIT", 400)
-    added = json.loads(run(2, SCRIPTS / "counts_step_calls.py", CHECK.parent, optimizer).check().out)
-    for method, few in added["160"].items():
-        assert 0 < few <= 8 * 160 + 2000, method
-        assert added["480"][method] - few <= 8 * 320, method
 
 
 def test_the_check_fails_where_its_jobs_do(tmp_path):

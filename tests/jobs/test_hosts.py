@@ -102,16 +102,16 @@ def test_without_compression_one_model_leaves_a_host_in_a_step_and_a_run_keeps_i
         assert f"graph auto is node_peers:ranks_per_node=2, as stored in {tmp_path / 'auto'}\n" in again.out
 
 
-def test_by_default_a_few_bits_leave_a_host_and_a_run_keeps_them_on_one_host(train, tmp_path):
+def test_by_default_four_bits_leave_a_host_and_a_run_keeps_them_on_one_host(train, tmp_path):
     options = ("--epochs", "2", "--data.batch_size", "4", "--progress", "lines", "--run", tmp_path / "run")
     with nodes.hosts(2, 2) as (settings, _):
         job = train(4, *options, **settings).check()
         sent = bytes_between_hosts()
     model = 4 * json.loads((tmp_path / "run/about.json").read_text())["parameters"]
     assert sent / (model * 2 * 90) < 0.3
-    assert "with a few bits per parameter" in job.out
+    assert "in 4 bits between nodes" in job.out
     last = records(tmp_path / "run")[-1]
-    assert 1 <= last["bits"] <= 5 and last["accuracy"] > 0.9
+    assert "delayed_part" in last and last["accuracy"] > 0.9
     assert "2 of 2 epochs are already done" in train(4, *options).check().out
 
 

@@ -36,8 +36,8 @@ def test_four_bits_need_no_horovod_equal_the_simulation_and_resume_exactly(run, 
 
 
 def test_bench_trains_by_the_default_and_by_gossip(cli, tmp_path):
-    methods = ["default", "gossip, adaptive groups, bf16", "default:compression=int4", "gossip:algorithm=auto"]
+    methods = ["default", "gossip, bf16", "default:compression=int4", "gossip:algorithm=auto"]
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--target=1", "--steps=[5]"]
     cli(2, "bench", *options, "--methods", json.dumps(methods), "--json", tmp_path / "race.json").check()
     race = json.loads((tmp_path / "race.json").read_text())["race"]
-    assert list(race) == ["default, mean gradient", "gossip, adaptive groups, bf16, overlap", *methods[2:]]
+    assert list(race) == ["default, mean gradient", "gossip, bf16, overlap", *methods[2:]]

@@ -55,7 +55,7 @@ def test_a_run_resumed_after_the_last_step_of_an_epoch_records_it_in_full(train,
         if checkpoint.name != "epoch_00000_step_00000010":
             shutil.rmtree(checkpoint)
     assert "and 10 steps of the next one" in train(2, *options, "--run", run).check().out
-    assert all("gain" in record for record in records(run))
+    assert all(("gain" if method else "delayed_part") in record for record in records(run))
     assert records(run) == records(tmp_path / "whole")
 
 

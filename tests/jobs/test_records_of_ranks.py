@@ -11,7 +11,8 @@ import torch
 from harness import ROOT, SMALL, finish, records, start
 
 METHODS = (
-    ["--algorithm=gossip"],
+    # Each step of gossip also sends a report, which only a larger model makes negligible.
+    ["--algorithm=gossip", "--task=digits", "--model=mlp"],
     ["--algorithm=allreduce", "--allreduce_backend=mpi"],
     ["--algorithm=dpsgd", "--graph=ring", "--placement=none"],
     ["--algorithm=dpsgd", "--graph=ring", "--group_size=2"],

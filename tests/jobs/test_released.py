@@ -5,6 +5,7 @@ import shutil
 import zlib
 
 import pytest
+import torch
 from harness import ROOT, SCRIPTS, records
 
 from hvd_gossip.tasks.python_topics import read_topics
@@ -13,13 +14,13 @@ needs_the_stored_text = pytest.mark.skipif(
     zlib.crc32("".join(read_topics("characters")).encode()) != 3328411364,
     reason="the run was trained on the help topics of Python 3.11.7, and this Python has other ones",
 )
-RELEASED_GAIN = [SCRIPTS / "with_released_gain.py"]
-# Shared second moments change the steps of AdamW. Without them, the old numbers show that the whole state was loaded.
-with_and_without_sharing = pytest.mark.parametrize(
-    ("wrapper", "tolerance"),
-    [([], 0.01), ([SCRIPTS / "with_own_second_moments.py"], 1e-5)],
-    ids=["shared second moments", "own second moments"],
-)
+RENAMED = [SCRIPTS / "with_renamed_gossip.py"]
+
+
+def upgraded(options):
+    """Return the options of a stored run after the changelog's upgrade step."""
+    options = options.replace("adaptive_groups:bits=auto,delay=true", "gossip:delay=true --compression int4")
+    return options.replace("adaptive_groups", "gossip").split()
 
 
 @pytest.mark.parametrize(
@@ -94,7 +95,7 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
     monkeypatch.chdir(folder)
     expected = json.loads((folder / "expected.json").read_text())["runs"][name]
     stored = records(folder / name)
-    job = train(4, *expected["options"].split(), "--run", name).check()
+    job = train(4, *upgraded(expected["options"]), "--run", name).check()
     assert f"{len(stored)} of 6 epochs are already done, and" in job.out
     resumed = records(folder / name)
     assert resumed[: len(stored)] == stored
@@ -117,7 +118,7 @@ def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(train, 
     expected = json.loads((folder / "expected.json").read_text())["runs"][name]
     stored = records(folder / name)
     options = (folder / name / "config.yaml").read_text()
-    job = train(4, *expected["options"].split(), "--run", name).check()
+    job = train(4, *upgraded(expected["options"]), "--run", name).check()
     assert "2 of 6 epochs are already done, and" in job.out
     assert (folder / name / "config.yaml").read_text() == options
     resumed = records(folder / name)
@@ -150,47 +151,55 @@ def test_ranks_continue_a_run_of_format_3_with_its_attributes(train, tmp_path, m
     assert records(folder / "ranks")[-1]["loss"] == pytest.approx(expected, abs=1e-5)
 
 
-def check_stored_script(run, commit, wrapper, tolerance, name="script"):
+def check_stored_script(run, commit, tolerance, name="script"):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())[name]
-    job = run(4, *wrapper, folder / f"{name}.py", folder / name).check()
+    job = run(4, folder / f"{name}.py", folder / name).check()
     for found, then in zip(json.loads(job.out), expected, strict=True):
         assert found["losses"] == pytest.approx(then["losses"], abs=tolerance)
         assert found["parameters"] == pytest.approx(then["parameters"], abs=tolerance)
     return json.loads(job.out), expected
 
 
-@with_and_without_sharing
-def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, tolerance):
-    check_stored_script(run, "2d6ca6c", wrapper, tolerance)
-
-
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
-    ("commit", "name", "tolerance"),
+    ("commit", "name"),
     [
-        ("ac6d12b", "script", 0.01),
-        ("1c7ae52", "script", 5e-4),
-        ("095e0aa", "few_bits", 0.03),
+        *((commit, "few_bits") for commit in ("5ac94a4", "a1960bc", "675540c", "9260c89", "095e0aa")),
+        *((commit, "script") for commit in ("2d6ca6c", "095e0aa", "ac6d12b", "1c7ae52", "few_bits", "few_bits_3")),
     ],
 )
-def test_a_script_goes_on_gossiping_from_states_in_the_first_format_of_few_bits(run, commit, name, tolerance):
-    # The second loss shows that the delayed average was applied. Later averages round differently than they did then.
-    for found, then in zip(*check_stored_script(run, commit, RELEASED_GAIN, tolerance, name), strict=True):
-        assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
-        assert found["losses"][1] == pytest.approx(then["losses"][1], abs=5e-4)
+def test_a_script_continues_from_the_mean_of_its_replicas_of_adaptive_groups(run, commit, name):
+    folder = ROOT / f"tests/released/stored_{commit}"
+    expected = json.loads((folder / "expected.json").read_text())[name]
+    found = json.loads(run(4, *RENAMED, folder / f"{name}.py", folder / name).check().out)
+    assert [rank["losses"][0] for rank in found] == pytest.approx([rank["losses"][0] for rank in expected], abs=1e-6)
+    assert all(rank["parameters"] == found[0]["parameters"] for rank in found)
+    # The three steps have about the length and the direction that they had in that release.
+    replicas = [torch.load(folder / name / f"model_{rank}.pt").values() for rank in range(4)]
+    start = torch.stack([torch.cat([tensor.flatten() for tensor in replica]) for replica in replicas]).mean(0)
+    then = torch.tensor([rank["parameters"] for rank in expected]).mean(0)
+    moved = torch.tensor(found[0]["parameters"]) - start
+    assert torch.cosine_similarity(moved, then - start, dim=0) > 0.7
+    assert 0.5 < moved.norm() / (then - start).norm() < 2
 
 
-# The mean of the stored squares is now rounded more finely. It weighs six times as much after 21 steps as after 120.
-@pytest.mark.parametrize(("commit", "name", "tolerance"), [("few_bits", "script", 1e-3), ("9260c89", "few_bits", 1e-4)])
-def test_a_script_continues_its_stored_few_bit_averages(run, commit, name, tolerance):
-    # The first step applies the stored means of format 2. Later ones have other bits, and send what those left out.
-    for found, then in zip(*check_stored_script(run, commit, RELEASED_GAIN, 0.03, name), strict=True):
-        assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
-        assert found["losses"][1] == pytest.approx(then["losses"][1], abs=tolerance)
+def test_a_script_continues_its_late_steps_exactly(run):
+    folder = ROOT / "tests/released/stored_gossip_1"
+    expected = json.loads((folder / "expected.json").read_text())["script"]
+    for found, then in zip(
+        json.loads(run(2, folder / "script.py", folder / "script").check().out), expected, strict=True
+    ):
+        assert found["losses"] + found["parameters"] == pytest.approx(then["losses"] + then["parameters"], abs=2e-6)
 
 
-def test_a_script_continues_its_states_in_the_third_format_of_few_bits(run):
-    check_stored_script(run, "few_bits_3", [], 1e-4)
+def test_a_simulation_continues_its_late_steps_exactly(cli, tmp_path, monkeypatch):
+    monkeypatch.chdir(folder := shutil.copytree(ROOT / "tests/released/stored_gossip_1", tmp_path / "stored"))
+    expected = json.loads((folder / "expected.json").read_text())
+    options = expected["options"].replace("--progress none", "").split()
+    assert "63 steps" in cli(0, "simulate", "-n", 2, *options, "--run", "simulated").check().out
+    [record] = records(folder / "simulated")
+    assert {name: record[name] for name in expected["simulated"]} == pytest.approx(expected["simulated"], abs=1e-3)
 
 
 def test_a_script_continues_its_stored_4_bit_means_exactly(run):
@@ -199,28 +208,18 @@ def test_a_script_continues_its_stored_4_bit_means_exactly(run):
     assert json.loads(run(4, folder / "script.py", folder / "script").check().out) == expected
 
 
-def check_sharded_script(run, commit, wrapper, tolerance):
+def check_sharded_script(run, commit, tolerance):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["sharded"]
-    job = run(4, *wrapper, folder / "sharded.py", folder / "sharded").check()
+    job = run(4, folder / "sharded.py", folder / "sharded").check()
     assert json.loads(job.out) == [pytest.approx(losses, abs=tolerance) for losses in expected]
     return json.loads(job.out), expected
 
 
-@with_and_without_sharing
-def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance):
-    check_sharded_script(run, "2d6ca6c", wrapper, tolerance)
-
-
-@pytest.mark.parametrize(("name", "check"), [("script", check_stored_script), ("sharded", check_sharded_script)])
-def test_scripts_go_on_gossiping_from_their_states_of_exact_averages(run, name, check):
-    check(run, "095e0aa", RELEASED_GAIN, 0.01)
-    # Squares now round differently. Without sharing them, the release's numbers show that the whole state was loaded.
-    folder = ROOT / "tests/released/stored_095e0aa"
-    job = run(4, SCRIPTS / "with_own_second_moments.py", folder / f"{name}.py", folder / name).check()
-    expected = json.loads((folder / "own_second_moments.json").read_text())[name]
-    for found, then in zip(json.loads(job.out), expected, strict=True):
-        assert (found["losses"] if name == "script" else found) == pytest.approx(then, abs=1e-5)
+@pytest.mark.parametrize("commit", ["2d6ca6c", "095e0aa"])
+def test_a_sharded_script_continues_from_the_mean_of_its_replicas_of_adaptive_groups(run, commit):
+    for found, then in zip(*check_sharded_script(run, commit, 0.05), strict=True):
+        assert found[0] == pytest.approx(then[0], abs=1e-6)
 
 
 # The 4-bit mean of 9260c89 had no error bound, so only the first loss after resuming is the same.
@@ -229,12 +228,12 @@ UNBOUNDED = ROOT / "tests/released/stored_9260c89"
 
 
 def test_a_script_continues_4_bit_means_without_a_bound(run):
-    for found, then in zip(*check_stored_script(run, "9260c89", [], 0.01), strict=True):
+    for found, then in zip(*check_stored_script(run, "9260c89", 0.01), strict=True):
         assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
 
 
 def test_a_sharded_script_continues_4_bit_means_without_a_bound(run):
-    for found, then in zip(*check_sharded_script(run, "9260c89", [], 0.01), strict=True):
+    for found, then in zip(*check_sharded_script(run, "9260c89", 0.01), strict=True):
         assert found[0] == pytest.approx(then[0], abs=1e-6)
 
 
@@ -269,30 +268,22 @@ def test_an_elastic_job_continues_commits_of_format_2(cli, python, tmp_path):
     assert job.out.splitlines() == ["2.0 []", "5.0 [5, 6]"]
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("name", ["script", "few_bits"])
-def test_a_script_continues_its_states_with_an_error_bound(run, name):
-    check_stored_script(run, "675540c", [], 1e-4, name)
+def test_a_script_continues_its_states_with_an_error_bound(run):
+    check_stored_script(run, "675540c", 1e-4)
 
 
 def test_a_script_continues_the_4_bit_mean_of_release_0_6(run):
-    check_stored_script(run, "a1960bc", [], 1e-4)
+    check_stored_script(run, "a1960bc", 1e-4)
 
 
-def test_a_script_continues_the_few_bit_gossip_of_release_0_6(run):
-    # Adam's step sizes may be corrected, but the first loss depends only on what was stored.
-    for found, then in zip(*check_stored_script(run, "a1960bc", [], 0.01, "few_bits"), strict=True):
-        assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
-
-
-@pytest.mark.parametrize("name", ["script", "few_bits", "ring"])
+@pytest.mark.parametrize("name", ["script", "ring"])
 def test_a_script_continues_its_states_of_release_0_7(run, name):
     # With the momentum correction, which a new optimizer on a ring gets, the parameters would differ by more.
-    check_stored_script(run, "5ac94a4", [], 2e-6, name)
+    check_stored_script(run, "5ac94a4", 2e-6, name)
 
 
 def test_a_sharded_script_continues_4_bit_means_with_an_error_bound(run):
-    check_sharded_script(run, "675540c", [], 1e-4)
+    check_sharded_script(run, "675540c", 1e-4)
 
 
 @pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4"])

@@ -106,8 +106,8 @@ DEATHS = SCRIPTS / "deaths.py"
 STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
 PATHS = {
     "gossip": {"overlap": True},
-    "delayed": {"overlap": True, "algorithm": "adaptive_groups:delay=true,tolerance=1e6"},
-    "delayed messages": {"overlap": True, "algorithm": "adaptive_groups:delay=true", "width": 10_000},
+    "delayed": {"overlap": True, "algorithm": "gossip:delay=true"},
+    "delayed messages": {"overlap": True, "algorithm": "gossip:delay=true", "width": 10_000},
     "overlap": {"graph": "one_peer_exponential", "overlap": True},
     "slices": {"graph": "ring", "width": 150_000},
     "messages": {"graph": "one_peer_exponential", "overlap": True, "algorithm": "dpsgd:order=awc", "width": 10_000},
@@ -139,32 +139,20 @@ VOTES = "before the vote,before connecting,after the vote,while connecting"
 STATISTICS = "before the statistics,before the meeting,during the statistics,during the meeting,after the statistics"
 SHARED = "before posting,after the meeting,after reading"
 PAIRS = "before the messages,before the graph,after the messages"
-CLIQUES = "before the scatter,during the graph,before the gather,after the gather"
+SQUARES = "before the packed average,before the scatter,before the packed sum,before the gather"
 BACKGROUND = "before the background average,during the background average"
-DELAYED = {"algorithm": "adaptive_groups:delay=true", "overlap": True}
-FEW_BITS = "before the packed sum,before the anchor restarts,before the anchor moves,during the graph"
-MEAN = "before the mean of all,during the mean of all"
-LARGE_JOB = {"level": 9, "max_clique": 2, "width": 100_000}
-"""All ranks form one group, and are too many for a clique."""
+OVERLAP = {"overlap": True}
 GOSSIP_PATHS = {
-    "mean of a large job": (MEAN, LARGE_JOB),
-    "delayed few bits": (
-        f"{FEW_BITS},before the packed average,during the background average",
-        {"algorithm": "adaptive_groups:delay=true,bits=2", "width": 200},
-    ),
+    "messages of squares": (SQUARES, {"width": 200}),
     "votes": (VOTES, {}),
     "statistics": (STATISTICS, {}),
     "messages of pairs": (PAIRS, {"width": 100_000}),
-    "delayed shared memory": (f"{SHARED},{BACKGROUND}", DELAYED),
-    "delayed messages of cliques": (CLIQUES, {**DELAYED, "level": 1}),
+    "overlap in shared memory": (f"{SHARED},{BACKGROUND}", OVERLAP),
 }
 OTHER_GOSSIP_PATHS = {
-    "delayed mean of a large job": (MEAN, DELAYED | LARGE_JOB),
-    "few bits": (FEW_BITS, {"algorithm": "adaptive_groups:bits=2", "width": 200}),
     "shared memory": (SHARED, {}),
-    "messages of cliques": (CLIQUES, {"level": 1}),
-    "delayed votes": (VOTES, DELAYED),
-    "delayed statistics": (STATISTICS, DELAYED),
+    "votes with overlap": (VOTES, OVERLAP),
+    "statistics with overlap": (STATISTICS, OVERLAP),
 }
 """The same points once more, with the other kind of average."""
 
@@ -173,7 +161,7 @@ OTHER_GOSSIP_PATHS = {
 @pytest.mark.parametrize(
     "path", [*GOSSIP_PATHS, *(pytest.param(path, marks=pytest.mark.exhaustive) for path in OTHER_GOSSIP_PATHS)]
 )
-def test_survivors_of_a_death_at_each_point_of_gossip_share_its_state(python, tmp_path, path):
+def test_survivors_of_a_death_at_each_point_on_a_graph_share_its_state(python, tmp_path, path):
     points, options = (GOSSIP_PATHS | OTHER_GOSSIP_PATHS)[path]
     command = ("--with-ft", "ulfm", *python, SCRIPTS / "gossip_deaths.py", tmp_path, points, json.dumps(options))
     n = len(points.split(",")) + 4
@@ -198,10 +186,22 @@ def test_survivors_of_a_death_in_each_phase_on_a_lattice_reach_their_own_mean(py
 
 @pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
-def test_survivors_of_a_death_at_each_point_of_the_default_are_equal(python, tmp_path, compression):
+@pytest.mark.parametrize("algorithm", ["gossip:delay=true", "auto"])
+def test_survivors_of_a_death_at_each_point_of_the_mean_are_equal(python, tmp_path, algorithm, compression):
     points = ["in the backward pass", "before the vote", "in the vote", "in the exchange", "after the exchange"]
+    if algorithm != "auto":
+        points = ["before the report", "before the late mean", "in the late mean", "before the update", "in the repair"]
     n = len(points) + 2
-    command = ("--with-ft", "ulfm", *python, SCRIPTS / "mean_deaths.py", tmp_path, ",".join(points), compression)
+    command = (
+        "--with-ft",
+        "ulfm",
+        *python,
+        SCRIPTS / "mean_deaths.py",
+        tmp_path,
+        ",".join(points),
+        compression,
+        algorithm,
+    )
     job = finish(start(n, *command)).check()
     assert "Traceback" not in job.err
     *dead, first, second = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(n))
@@ -214,18 +214,10 @@ def test_survivors_of_a_death_at_each_point_of_the_default_are_equal(python, tmp
 
 
 @pytest.mark.sampled(2, shift=1)
-@pytest.mark.parametrize(
-    ("what", "on_failure", "overlap", "shared"),
-    [
-        ("level", "abort", [], "0"),
-        ("level", "continue", ["overlap"], "0"),
-        ("period", "continue", [], "1"),
-        ("measurement", "abort", ["overlap"], "1"),
-    ],
-)
-def test_ranks_that_disagree_about_a_round_get_an_error(survive, run, what, on_failure, overlap, shared):
+@pytest.mark.parametrize(("on_failure", "overlap", "shared"), [("abort", ["overlap"], "1"), ("continue", [], "0")])
+def test_ranks_that_disagree_about_a_round_get_an_error(survive, run, on_failure, overlap, shared):
     launch = survive if on_failure == "continue" else partial(run, 4)
-    job = launch(SCRIPTS / "disagrees.py", what, on_failure, *overlap, HVD_GOSSIP_SHARED_MEMORY=shared)
+    job = launch(SCRIPTS / "disagrees.py", on_failure, *overlap, HVD_GOSSIP_SHARED_MEMORY=shared)
     assert "RuntimeError: The ranks disagree about the round" in job.err
     assert job.status or on_failure == "continue"
 

@@ -10,18 +10,15 @@ from pretended_gpu import Streams, strict_groups
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.transport import batches, binding, mpi_backend, shared_average
+from hvd_gossip.comm.transport import batches, binding, mpi_backend
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.chunks import Window
 from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
-from hvd_gossip.comm.transport.routes import MeanTransport
 from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology, complete, schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.graphs.topologies import derived
-from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
@@ -42,7 +39,6 @@ def short_pipeline(monkeypatch):
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", str(CHUNK))
     monkeypatch.setattr(mpi_backend, "MAX_IN_FLIGHT_BYTES", 4 * CHUNK)
     monkeypatch.setattr(batches, "CHUNK_BYTES", 4 * CHUNK)
-    monkeypatch.setattr(shared_average, "MEAN_BYTES", 4 * CHUNK)
 
 
 def labels_of(n: int) -> list[np.ndarray]:
@@ -60,14 +56,14 @@ def named_graphs(n: int) -> list[Topology]:
     return graphs
 
 
-def partitions(n: int) -> list[Topology]:
-    """Return partitions of ranks, and of unequal nodes whose ranks do not follow each other."""
-    graphs: list[Topology] = [Partition(f"partition {i}", labels) for i, labels in enumerate(labels_of(n))]
-    graphs.append(Partition("masses", labels_of(n)[0], np.arange(1.0, n + 1)))
+def of_nodes(n: int) -> Topology:
+    """Return a clique of unequal nodes whose ranks do not follow each other."""
     nodes = np.array([0, 1, 2, 2, 1, 0, 2])[np.arange(n) % 7]
-    masses = np.bincount(nodes)
-    graphs.append(GroupMeans("nodes", Partition("all nodes", 0 * masses, masses), nodes))
-    return graphs
+    return GroupMeans("nodes", complete(min(n, 3)), nodes)
+
+
+def one_clique(n: int) -> Topology:
+    return named_graphs(n)[3]
 
 
 def mix_once(mixer, buffer: torch.Tensor, round: int = 0, level: int = 0) -> torch.Tensor:
@@ -117,7 +113,7 @@ def test_the_bytes_that_are_counted_are_those_that_leave(here, monkeypatch, comp
         return start(self, peers, slices, received)
 
     monkeypatch.setattr(MpiBackend, "start", counting_start)
-    for graph in [*named_graphs(here.size), *partitions(here.size)[:-1]]:
+    for graph in named_graphs(here.size):
         mixer = NeighborMixer(here, StaticSchedule(graph), compression)
         sent.clear()
         mix_once(mixer, torch.ones(3001))
@@ -127,9 +123,9 @@ def test_the_bytes_that_are_counted_are_those_that_leave(here, monkeypatch, comp
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_partitions_equal_the_dense_product(here, dtype):
+def test_cliques_equal_the_dense_product(here, dtype):
     tolerance = {torch.float64: 1e-14, torch.complex128: 1e-14, torch.bfloat16: 2**-6, torch.float16: 2**-9}
-    for graph in partitions(here.size):
+    for graph in [*named_graphs(here.size)[3:], of_nodes(here.size)]:
         mixer = NeighborMixer(here, StaticSchedule(graph))
         for length in LENGTHS:
             values = stacked(here.size, length, dtype)
@@ -142,14 +138,14 @@ def test_partitions_equal_the_dense_product(here, dtype):
 @pytest.mark.skipif(not IS_COMPILED, reason="the package was installed without a compiler")
 @pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
 @pytest.mark.parametrize("way", ["messages", "gloo", "rows", "slices", "in place", "aside", "gloo aside"])
-def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monkeypatch, way, compression):
+def test_cliques_give_the_bits_of_the_simulator_by_every_transport(here, monkeypatch, way, compression):
     monkeypatch.setattr(binding, "MIN_SLICED_BYTES", dict.fromkeys((False, True), 0 if way == "slices" else 1 << 30))
     # Chunks of this size would make the ranks of a node pass their slices around a ring, in another order.
     monkeypatch.setattr(here, "node_of", [0] * here.size)
     choice = TransportChoice(here, "gloo" if "gloo" in way else "mpi")
     values = stacked(here.size, 3008, torch.float32)
     overlaps = way in ("in place", "aside", "gloo aside")
-    for graph in partitions(here.size):
+    for graph in [*named_graphs(here.size)[3:], of_nodes(here.size)]:
         parameters = FlatParameters([values[here.rank].clone()])
         choice.follow(parameters.buffers)
         mixer = NeighborMixer(
@@ -160,9 +156,8 @@ def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monk
         x = parameters.buffers
         assign(x, mixer.start(Average(x), None if "aside" in way else x).wait())
         expected, simulator = simulated(graph, values, compression)
-        # The simulator rounds the compressed exchange of pairs in another order.
-        is_exact = compression is None or getattr(graph, "between", graph).cliques
-        torch.testing.assert_close(parameters.buffers[0], expected[here.rank], rtol=0, atol=0 if is_exact else 1e-6)
+        # The simulator rounds a compressed exchange in another order.
+        torch.testing.assert_close(parameters.buffers[0], expected[here.rank], rtol=0, atol=1e-6 if compression else 0)
         assert mixer.traffic.bytes == simulator.sent[here.rank]
         mixer.free()
 
@@ -170,34 +165,15 @@ def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monk
 @pytest.mark.parametrize("compression", COMPRESSIONS[1:], ids=str)
 def test_compression_swallows_no_small_update(here, compression):
     """Replicas that differ by less than 16 bits can show keep their own values."""
-    mixer = NeighborMixer(here, StaticSchedule(partitions(here.size)[0]), compression)
+    mixer = NeighborMixer(here, StaticSchedule(one_clique(here.size)), compression)
     before = torch.full((100,), 1 + 1e-6 * (here.rank + 1))
     assert torch.equal(mix_once(mixer, before.clone()), before)
 
 
-@pytest.mark.parametrize("ranks_per_node", [1, 2])
-def test_a_cycle_of_partitions_builds_each_communicator_once(here, ranks_per_node):
-    cycle = GroupCycle([rank // ranks_per_node for rank in range(here.size)])
-    mixer = NeighborMixer(here, cycle)
-    simulator = MatrixMixer(cycle)
-    values = stacked(here.size, 101, torch.float64)
-    buffer = values[here.rank].clone()
-    built = []
-    for _ in range(2):
-        for level, round in np.ndindex(len(cycle.sizes), 8):
-            mix_once(mixer, buffer.add_(here.rank), round, level)
-            mix_once(simulator, values.add_(torch.arange(here.size)[:, None]), round, level)
-        mixer.wait_for_graph()
-        built.append(mixer.graphs.built)
-    assert built[0] == built[1]
-    torch.testing.assert_close(buffer, values[here.rank])
-    assert mixer.traffic.bytes == simulator.sent[here.rank]
-
-
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 def test_members_agree_on_the_median_proposed_size_of_pieces(here, monkeypatch, compression):
-    if here.size < 3:
-        pytest.skip("pairs exchange whole vectors")
+    if here.size < 4:
+        pytest.skip("fewer ranks may exchange whole vectors")
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "60000")
     monkeypatch.setattr(Window, "queue_bytes", lambda _: 10_000 * (10 - here.rank))
     piece_sizes = []
@@ -208,19 +184,19 @@ def test_members_agree_on_the_median_proposed_size_of_pieces(here, monkeypatch, 
         return slice_bytes(self, piece_bytes, members)
 
     monkeypatch.setattr(MpiBackend, "_slice_bytes", recording_slice_bytes)
-    graph = partitions(here.size)[0]
+    graph = one_clique(here.size)
     values = stacked(here.size, 300_001, torch.float32)
     mixer = NeighborMixer(here, StaticSchedule(graph), compression)
     buffer = mix_once(mixer, values[here.rank].clone())
     assert piece_sizes[-1] == 10_000 * (10 - (here.size - 1) // 2)
     expected = simulated(graph, values, compression)[0][here.rank]
-    torch.testing.assert_close(buffer, expected, rtol=0, atol=0 if IS_COMPILED else 0.04)
+    torch.testing.assert_close(buffer, expected, rtol=0, atol=1e-6 if IS_COMPILED else 0.04)
 
 
 def test_progress_is_reported_piece_by_piece(here):
     if here.size < 3:
         pytest.skip("pairs exchange whole vectors")
-    graph = partitions(here.size)[0]
+    graph = one_clique(here.size)
     values = stacked(here.size, 3001, torch.float32)
     expected = reference(graph, values, here.rank).float()
     x = [values[here.rank].clone()]
@@ -286,35 +262,11 @@ def test_enqueued_averages_that_share_a_transport_count_their_own_messages(here,
     mixer.free()
 
 
-@pytest.mark.parametrize("backend", ["mpi", "gloo"])
-@pytest.mark.parametrize("overlaps", [False, True])
-def test_a_large_group_of_all_ranks_is_an_allreduce(here, monkeypatch, backend, overlaps):
-    if here.size < 4:
-        pytest.skip("three nodes are needed, of which one has two ranks")
-    monkeypatch.setattr(derived, "MAX_CLIQUE", 2)
-    values = stacked(here.size, 3008, torch.float32)
-    choice = TransportChoice(here, backend)
-    for graph in (partitions(here.size)[0], partitions(here.size)[-1]):
-        parameters = FlatParameters([values[here.rank].clone()])
-        choice.follow(parameters.buffers)
-        mixer = NeighborMixer(here, StaticSchedule(graph), torch.bfloat16, choice=choice, overlap=overlaps)
-        mixer.bind(parameters)
-        mixer.set_round(0, 0)
-        assert isinstance(mixer.transport_of(parameters.buffers), MeanTransport)
-        x = parameters.buffers
-        assign(x, mixer.start(Average(x), None if overlaps else x).wait())
-        expected, simulator = simulated(graph, values, torch.bfloat16)
-        torch.testing.assert_close(parameters.buffers[0], values.mean(dim=0))
-        torch.testing.assert_close(parameters.buffers[0], expected[here.rank])
-        assert mixer.traffic.bytes == simulator.sent[here.rank]
-        mixer.free()
-
-
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 @pytest.mark.parametrize("way", ["nccl", "staged", "direct"])
 def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeypatch, way, compression):
     values = stacked(here.size, 1024, torch.float32)
-    graphs = [complete(here.size), *partitions(here.size)[::4]]
+    graphs = [complete(here.size), one_clique(here.size), of_nodes(here.size)]
     results = [simulated(graph, values, compression)[0][here.rank] for graph in graphs]
     monkeypatch.setattr("hvd_gossip.comm.transport.staging.cuda_aware", lambda: way == "direct")
     streams = Streams(monkeypatch)

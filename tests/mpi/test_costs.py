@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, Solo, algorithm
 from hvd_gossip.algorithms.optimizer_state import state_tensors
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
@@ -32,8 +31,6 @@ OPTIONS = {
 """Spec strings whose periods divide the number of steps."""
 SYNCHRONOUS = [name for name, build in ALGORITHMS.items() if not getattr(build, "asynchronous", False)]
 """The algorithms of the table; others have a page of their own."""
-ON_A_GRAPH = [name for name in SYNCHRONOUS if name != "adaptive_groups"]
-"""The algorithms that run on a given graph; adaptive_groups chooses its own groups."""
 KEPT_BY_BASE = 0
 """What the default base, dpsgd, keeps from one step to the next."""
 
@@ -78,7 +75,7 @@ def test_the_page_has_every_algorithm():
     assert set(table_rows()) == set(SYNCHRONOUS)
 
 
-@pytest.mark.parametrize("name", ON_A_GRAPH)
+@pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_the_table_tells_what_is_kept_and_sent(here, name):
     if here.size == 1:
         pytest.skip("one rank sends nothing")
@@ -89,16 +86,3 @@ def test_the_table_tells_what_is_kept_and_sent(here, name):
     payload = algorithm(OPTIONS["choco"]).compressor.nbytes(LENGTH, torch.float64) / 8 / LENGTH
     quantities = {"mean": 2 * (here.size - 1) / here.size / degree, "h": 3, "p": 6, "C": payload, "state": 1}
     assert sent == pytest.approx(degree * eval(promised_sent, {}, quantities), rel=1e-3)
-
-
-def test_the_table_tells_what_gossip_sends(here):
-    if here.size == 1:
-        pytest.skip("one rank sends nothing")
-    _, _, promised_sent = table_rows()["adaptive_groups"]
-    x = torch.nn.Parameter(torch.ones(100 * LENGTH))
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.01), [("x", x)], algorithm="gossip")
-    x.grad = torch.ones_like(x)
-    # The first step averages over all ranks. The tolerance allows for the samples.
-    optimizer.step()
-    quantities = {"group": 2 * (here.size - 1) / here.size}
-    assert optimizer.gossip.traffic.bytes / x.nbytes == pytest.approx(eval(promised_sent, {}, quantities), rel=0.03)

@@ -177,10 +177,8 @@ def test_the_device_refuses_what_cuda_would_and_counts_waits(cuda, gpu):
 @pytest.mark.parametrize(
     "options",
     [
-        GOSSIP,
-        GOSSIP | {"optimizer": "AdamW"},
-        {"overlap": True},
         {"graph": "ring"},
+        {"graph": "ring", "overlap": True},
         {"graph": "ring", "optimizer": "AdamW"},
         {"algorithm": "dpsgd"},
         {"algorithm": "allreduce"},
@@ -259,7 +257,7 @@ def test_communication_is_timed_on_the_gpu(cuda, gpu, monkeypatch, options, tran
 
 
 @pytest.mark.parametrize(
-    "options", [GOSSIP, {"graph": "ring"}, {"graph": "ring", "compression": hvd.Compression.bf16}], ids=str
+    "options", [{"graph": "ring"}, {"graph": "ring", "compression": hvd.Compression.bf16}], ids=str
 )
 @on_two_ranks
 def test_the_memory_of_a_chunk_is_free_for_the_next_one(cuda, gpu, monkeypatch, options):

@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from gossip_scripts import Script
 from torch.utils._device import _device_constructors
 
 import hvd_gossip
 from hvd_gossip import torch as hvd
-
-from .test_adaptive_groups import Script
 
 pytestmark = pytest.mark.usefixtures("initialized")
 LIBRARY = ("algorithms", "comm", "compression", "metrics", "mixing", "sim", "torch", "utils")
@@ -30,7 +29,7 @@ def test_every_new_tensor_names_its_device():
     "options",
     [
         {"overlap": True},
-        {"algorithm": "adaptive_groups:bits=auto,delay=true"},
+        {"algorithm": "gossip:delay=true", "compression": "int4"},
         {"algorithm": "allreduce", "allreduce_backend": "gloo"},
         {"algorithm": "choco:gain=false", "graph": "ring"},
     ],

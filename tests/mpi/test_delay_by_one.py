@@ -2,14 +2,13 @@
 
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
+from gossip_scripts import Script
 from linear_scripts import distribute, line, load_everywhere, mean, save_mean, train
+from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.sim import Simulator
-
-from .test_adaptive_groups import Script
 
 pytestmark = pytest.mark.usefixtures("initialized")
 

@@ -26,7 +26,7 @@ METHODS = {
     "tracking": {"algorithm": "gradient_tracking", "graph": "ring"},
     "state": {"algorithm": "average_state", "graph": "ring"},
 }
-ROUNDED = {"int4": {"compression": "int4"}, "few bits": {"algorithm": "adaptive_groups:bits=auto,delay=true"}}
+ROUNDED = {"int4": {"compression": "int4"}, "late": {"algorithm": "gossip:delay=true", "compression": "int4"}}
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def test_an_overflow_lowers_the_scale_of_those_who_share_the_gradient(here, conf
 # How far asynchronous replicas drift in these few steps depends on the machine's load.
 @pytest.mark.filterwarnings("ignore:The averaged model is far worse")
 @pytest.mark.parametrize("batch", [0, -1], ids=["replica", "averaged model"])
-@pytest.mark.parametrize("method", ["ring", "few bits", "asynchronous"])
+@pytest.mark.parametrize("method", ["ring", "late", "asynchronous"])
 def test_a_signal_to_one_rank_stops_the_evaluation_of_all(here, train, folder, monkeypatch, method, batch):
     asynchronous = {"algorithm": "adpsgd", "graph": "ring", "data__sharding": "dynamic"}
     options = (METHODS | ROUNDED).get(method, asynchronous) | {"precision": "fp16", "evaluate": "all"}

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from adaptive_reference import flat
+from jobs.scripts.forced_plans import always_delay
 from mean_scripts import pretend_nodes
 from pretended_cuda import check_groups, pretended_cuda
+from small_regression import flat
 from torch import nn
 
 from hvd_gossip import torch as hvd
@@ -47,8 +48,9 @@ def take_step(state):
     state.step += 1
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "gossip", "adaptive_groups:bits=2,delay=true", "diloco:period=2"])
-def test_commits_change_no_bit_and_restore_undoes_the_steps_after_them(algorithm):
+@pytest.mark.parametrize("algorithm", ["auto", "gossip", "gossip:delay=true", "diloco:period=2"])
+def test_commits_change_no_bit_and_restore_undoes_the_steps_after_them(algorithm, monkeypatch):
+    always_delay(monkeypatch.setattr)
     plain = build_state(algorithm)
     for _ in range(9):
         take_step(plain)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from adaptive_reference import flat
 from mean_scripts import pretend_nodes
+from small_regression import flat
 from torch import nn
 
 from hvd_gossip import torch as hvd

@@ -1,65 +1,100 @@
-"""What a step of few-bit gossip costs on a pretended GPU."""
+"""What a step of gossip costs on a pretended GPU."""
 
+import gc
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 from gpu_costs import COUNTING_RANK, counted_costs
-from jobs.scripts.forced_plans import always_delay, never_delay
+from jobs.scripts.forced_plans import always_delay
 from mean_scripts import pretend_nodes
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms import look_ahead
+from hvd_gossip.graphs.analysis import methods
+from hvd_gossip.mean_gradients import buckets
 
-TENSORS, LENGTH = 2, 4096
+TENSORS, LENGTH = 8, 1024
 PARAMETERS = TENSORS * LENGTH
 
 
-def costs_of_a_step(costs, wrap, **options):
-    """Return the bytes per parameter, the launches and the peak in copies of the model of a settled step."""
+def costs_of_a_step(costs, wrap):
+    """Return the bytes per parameter and the peak in copies of the model of a settled step."""
     before = costs.allocated
     parameters = [nn.Parameter(torch.zeros(LENGTH, device="cuda")) for _ in range(TENSORS)]
-    optimizer = wrap(torch.optim.AdamW(parameters, **options))
+    optimizer = wrap(torch.optim.AdamW(parameters, fused=True))
     generator = torch.Generator().manual_seed(hvd.rank())
     for step in range(7):
-        for parameter in parameters:
-            parameter.grad = torch.randn(LENGTH, generator=generator).to("cuda")
-        if step == 5 and hasattr(optimizer, "gossip"):
-            # A real model samples 1/512 of its values or less, in every fourth step.
-            optimizer.gossip.feedback.state.due = 100
+        optimizer.zero_grad()
+        gradients = [torch.randn(LENGTH, generator=generator).to("cuda") for _ in parameters]
+        torch.autograd.backward(parameters, gradients)
+        del gradients
+        gc.collect()
         costs.uses_triton = step == 6 and hvd.rank() == COUNTING_RANK
         costs.reset()
         optimizer.step()
-    result = SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, launches=costs.launches.total())
-    result.copies = (costs.peak - before) / (4 * PARAMETERS)
-    result.optimizer = optimizer
-    return result
+        if hasattr(optimizer, "gossip"):
+            optimizer.gossip.cancel_pending()
+    copies = (costs.peak - before) / (4 * PARAMETERS)
+    return SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, copies=copies, optimizer=optimizer)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, 8, reason="one rank sends nothing")
-@pytest.mark.parametrize(("bits", "delays"), [(4, always_delay), (5, never_delay)])
 @pytest.mark.parametrize("nodes", ["two", "one for each rank"])
-def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
+def test_the_costs_of_a_late_step(here, nodes, monkeypatch):
     per_node = here.size // 2 if nodes == "two" else 1
     pretend_nodes(monkeypatch, [rank // per_node * per_node for rank in range(here.size)])
-    delays(monkeypatch.setattr)
+    always_delay(monkeypatch.setattr)
+    # The tensors of a real model are longer than these limits.
+    monkeypatch.setattr(buckets, "MIN_BUCKET_LENGTH", 64)
+    monkeypatch.setattr(look_ahead, "MIN_CHUNK_LENGTH", 1)
     with pretended_cuda(monkeypatch) as cuda, counted_costs(monkeypatch) as costs:
         hvd.init()
         torch.cuda.set_device(here.rank)
-        plain = costs_of_a_step(costs, lambda optimizer: optimizer, foreach=True)
-        algorithm = f"adaptive_groups:bits={bits},delay=true"
-        ours = costs_of_a_step(costs, lambda plain: hvd.DistributedOptimizer(plain, algorithm=algorithm), foreach=True)
-        assert ours.optimizer.gossip.feedback.gain > 1.2
-        ours.optimizer.gossip.cancel_pending()
+        plain = costs_of_a_step(costs, lambda optimizer: optimizer)
+        ours = costs_of_a_step(costs, partial(hvd.DistributedOptimizer, algorithm="gossip"))
+        assert ours.optimizer.gossip.feedback.is_delayed
         check_groups(here, cuda)
         hvd.shutdown()
     if here.rank != COUNTING_RANK:
         return
-    assert ours.bytes - plain.bytes <= (125 if per_node == 1 else 150)
-    # Each rank keeps the rounding error of its share of the mean.
-    assert ours.copies - plain.copies <= 3.4 + 1 / here.size
+    of_mean = methods.KERNEL_BYTES / per_node + methods.CHECK_BYTES
+    assert ours.bytes - plain.bytes == pytest.approx(of_mean + methods.LATE_BYTES, rel=0.1 if per_node == 1 else 0.3)
+    # Each rank keeps the old and the new rounding error of its share of the mean.
+    assert ours.copies - plain.copies <= 3.4 + 2.7 / here.size
+
+
+@pytest.mark.ranks(2, 4, reason="one rank sends nothing")
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
+@pytest.mark.parametrize("compression", ["none", "int4"])
+def test_late_steps_obey_nccl(here, kind, compression, monkeypatch):
+    def train(device):
+        parameters = [nn.Parameter(torch.zeros(100, device=device)) for _ in range(3)]
+        options = {"algorithm": "gossip:delay=true", "compression": compression}
+        optimizer = hvd.DistributedOptimizer(kind(parameters, lr=0.1), **options)
+        generator = torch.Generator().manual_seed(hvd.rank())
+        for _ in range(8):
+            optimizer.zero_grad()
+            (torch.cat(parameters) - torch.randn(300, generator=generator).to(device)).square().sum().backward()
+            nn.utils.clip_grad_norm_(parameters, 1.0)
+            optimizer.step()
+        assert optimizer.gossip.feedback.is_delayed
+        optimizer.gossip.cancel_pending()
+        return torch.cat(parameters).detach().cpu()
+
+    always_delay(monkeypatch.setattr)
+    with pretended_cuda(monkeypatch) as cuda:
+        hvd.init()
+        torch.cuda.set_device(here.rank)
+        on_gpu = train("cuda")
+        check_groups(here, cuda)
+        expected = train("cpu")
+        hvd.shutdown()
+    assert (on_gpu - expected).norm() < (0.1 if compression == "int4" else 1e-5) * expected.norm()
 
 
 @pytest.mark.ranks(2, 4, reason="one rank sends nothing")

@@ -18,7 +18,7 @@ from hvd_gossip import torch as hvd
 from .test_transformers import tiny_gpt2
 
 pytestmark = needs("transformers", "accelerate")
-FEW_BITS = {"algorithm": "adaptive_groups:bits=auto,delay=true"}
+LATE = {"algorithm": "gossip:delay=true", "compression": "int4"}
 
 
 @pytest.fixture(autouse=True)
@@ -123,7 +123,12 @@ def test_the_hook_resumes_exactly_from_a_checkpoint_that_was_moved(here):
 
 @pytest.mark.parametrize(
     ("gossip", "name", "counts_all_tokens"),
-    [({}, "gossip", False), ({"graph": "ring"}, "gossip", False), ({"compression": "int4"}, "mean", True)],
+    [
+        ({}, "gossip", True),
+        (LATE, "gossip:delay=true", False),
+        ({"graph": "ring"}, "gossip", False),
+        ({"compression": "int4"}, "mean", True),
+    ],
     ids=str,
 )
 def test_any_option_chooses_the_method_as_the_optimizer_does(gossip, name, counts_all_tokens):
@@ -137,14 +142,14 @@ def test_any_option_chooses_the_method_as_the_optimizer_does(gossip, name, count
 def test_steps_make_no_collective_calls_of_torch():
     counts = []
     for steps in (2, 5):
-        trainer = build(FEW_BITS, max_steps=steps)
+        trainer = build(LATE, max_steps=steps)
         before = dist.group.WORLD._get_sequence_number_for_group()
         trainer.train()
         counts.append(dist.group.WORLD._get_sequence_number_for_group() - before)
     assert counts[0] == counts[1]
 
 
-@pytest.mark.parametrize("gossip", [FEW_BITS, {"algorithm": "local_sgd:period=3"}], ids=str)
+@pytest.mark.parametrize("gossip", [LATE, {"algorithm": "local_sgd:period=3"}], ids=str)
 def test_checkpoints_hold_the_model_that_was_evaluated_and_resume(gossip):
     # transformers 4 would load the optimizer to accelerate's device "cpu:0", which PyTorch refuses.
     if version("transformers").startswith("4."):

@@ -31,7 +31,7 @@ def fit(kind, way, dtype=torch.float64):
     """Return the parameters after some steps towards a target that differs between ranks."""
     torch.manual_seed(0)
     model = nn.Linear(16, 2).to(dtype)
-    options = {"algorithm": "adaptive_groups"} if way == "overlap" else {}
+    options = {"algorithm": "dpsgd"} if way == "overlap" else {}
     optimizer = distribute(kind(model.parameters(), lr=0.02), way, model, **options)
     for _ in range(20):
         optimizer.zero_grad()
@@ -41,7 +41,7 @@ def fit(kind, way, dtype=torch.float64):
     return torch.cat([p.detach().flatten().double() for p in model.parameters()])
 
 
-@pytest.mark.parametrize("way", ["adaptive_groups", "overlap", "dpsgd:order=awc", "delayed", "diloco:period=5"])
+@pytest.mark.parametrize("way", ["dpsgd", "overlap", "dpsgd:order=awc", "delayed", "diloco:period=5"])
 @pytest.mark.parametrize("kind", [MasterSGD, AttributeMasterSGD, DualAveraging])
 def test_weights_that_an_optimizer_keeps_follow_the_averages(here, kind, way):
     torch.testing.assert_close(fit(kind, way), fit(torch.optim.SGD, way))
@@ -52,7 +52,7 @@ def test_a_schedule_free_optimizer_trains_the_model_of_allreduce(here):
 
 
 @pytest.mark.parametrize("kind", [ScheduleFree, MasterSGD, DualAveraging])
-@pytest.mark.parametrize("way", ["adaptive_groups", "local_sgd:period=7"])
+@pytest.mark.parametrize("way", ["dpsgd", "local_sgd:period=7"])
 def test_all_ranks_resume_from_the_mean_of_the_weights_that_an_optimizer_keeps(here, kind, way):
     model, twin = line(10.0), line()
     optimizer = distribute(kind(model.parameters(), lr=0.01), way)
@@ -70,7 +70,7 @@ def test_all_ranks_resume_from_the_mean_of_the_weights_that_an_optimizer_keeps(h
 def test_an_optimizer_that_estimates_its_step_size_gets_a_warning(here, recwarn):
     optimizer = MasterSGD(line().parameters(), lr=1.0)
     optimizer.defaults["d0"] = 1e-6
-    distribute(optimizer, "adaptive_groups")
+    distribute(optimizer, "dpsgd")
     assert any("estimates its step size" in str(w.message) for w in recwarn) == (here.rank == 0 and here.size > 1)
 
 
@@ -103,7 +103,7 @@ def test_master_weights_that_cannot_be_found_are_refused(here, write):
             else:
                 model.weight.copy_(model.weight.float() - 0.01 * model.weight.grad)
 
-    optimizer = distribute(Hidden(model.parameters()), "adaptive_groups")
+    optimizer = distribute(Hidden(model.parameters()), "dpsgd")
     train(model, optimizer, 19)
     if write == "no master" or here.size == 1:
         train(model, optimizer, 2)
@@ -129,7 +129,7 @@ def test_the_anchor_of_a_regularizer_stays(here):
             super().step()
 
     model = line(10.0)
-    optimizer = distribute(Proximal(model.parameters(), lr=0.01), "adaptive_groups")
+    optimizer = distribute(Proximal(model.parameters(), lr=0.01), "dpsgd")
     train(model, optimizer, 25)
     assert (optimizer.state[model.weight]["anchor"] == 10).all()
 
@@ -150,9 +150,7 @@ class KahanSGD(torch.optim.Optimizer):
             self.state[p]["rest"] = (exact - p.float()).to(p.dtype)
 
 
-@pytest.mark.parametrize(
-    "way", ["adaptive_groups", "complete", "adpsgd", "fit_to_link", "gradient_tracking", PLAIN_DILOCO]
-)
+@pytest.mark.parametrize("way", ["gossip", "complete", "adpsgd", "fit_to_link", "gradient_tracking", PLAIN_DILOCO])
 def test_the_average_keeps_small_updates_in_bfloat16(here, way):
     model = line(1.0, 256, torch.bfloat16)
     optimizer = distribute(KahanSGD(model.parameters(), lr=5e-4), way)

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from jobs.scripts.forced_plans import always_delay
 from pretended_gpu import Streams, strict_groups
 from stragglers import COMM, straggler
 
@@ -13,6 +14,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import stall, world
 from hvd_gossip.comm.transport import subgroups, torch_group, transfer_watch
 from hvd_gossip.comm.transport.batches import Enqueued, finish, mean_steps
+from hvd_gossip.mean_gradients import rounds
 from hvd_gossip.membership import link
 
 pytestmark = pytest.mark.ranks(2, 3, 4, reason="a single rank waits for nobody")
@@ -81,8 +83,8 @@ class Script:
 @pytest.mark.parametrize(
     ("transport", "options"),
     [
-        ("nccl", {"algorithm": "adaptive_groups:bits=auto,delay=true,tolerance=100"}),
-        ("nccl", {"algorithm": "adaptive_groups:delay=true,tolerance=100", "overlap": True}),
+        ("nccl", {"algorithm": "gossip:delay=true", "compression": "int4"}),
+        ("nccl", {"algorithm": "gossip:delay=true", "overlap": True}),
         ("nccl", OVERLAPPED | {"graph": "star"}),
         ("nccl", OVERLAPPED | {"graph": "complete"}),
         ("nccl", OVERLAPPED | {"graph": "complete", "compression": hvd.Compression.bf16}),
@@ -90,7 +92,11 @@ class Script:
     ],
     ids=str,
 )
-def test_a_step_returns_before_a_late_rank_begins_it(flush, transport, options):
+def test_a_step_returns_before_a_late_rank_begins_it(flush, transport, options, monkeypatch):
+    always_delay(monkeypatch.setattr)
+    # The first of these two optimizers is idle. Beside another communicator, gossip would wait for all hosts.
+    monkeypatch.setattr(rounds, "is_only_group", lambda group: True)
+
     def train(late_steps=()):
         script = Script(transport=transport, **options)
         background_steps = []

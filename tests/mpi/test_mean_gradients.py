@@ -71,7 +71,7 @@ def mean_errors(steps=4, dtype=torch.float32, **options):
 def test_each_format_has_its_precision(compression, low, high, transport):
     errors, optimizer = mean_errors(compression=compression, transport=transport)
     assert low <= errors[-1] < high
-    assert optimizer.gossip.feedback.bits == (4 if compression == "int4" else None)
+    assert optimizer.gossip.bits == (4 if compression == "int4" else None)
 
 
 @several_ranks
@@ -327,12 +327,12 @@ def test_a_gpu_gets_the_result_of_a_cpu(here, transport, compression, monkeypatc
         ({}, "mean_gradients"),
         ({"compression": hvd.Compression.fp16}, "mean_gradients"),
         ({"algorithm": "allreduce", "compression": "int4"}, "mean_gradients"),
-        ({"algorithm": "gossip"}, "adaptive_groups"),
+        ({"algorithm": "gossip"}, "gossip"),
         ({"algorithm": "gossip", "graph": "ring"}, GOSSIP_ON_GRAPH),
         ({"graph": "ring"}, GOSSIP_ON_GRAPH),
         ({"group_size": 1}, GOSSIP_ON_GRAPH),
-        ({"overlap": True}, "adaptive_groups"),
-        ({"normalizes_gradients": False}, "adaptive_groups"),
+        ({"overlap": True}, "gossip"),
+        ({"normalizes_gradients": False}, "gossip"),
     ],
     ids=str,
 )
@@ -397,7 +397,7 @@ def test_lbfgs_gets_exact_means_even_from_a_state_of_4_bits(kind, compression, m
     state["hvd_gossip"] = rounded.optimizer.state_dict()["hvd_gossip"]
     resumed.optimizer.load_state_dict(state)
     assert torch.equal(train(resumed), expected)
-    assert resumed.optimizer.gossip.feedback.bits is None
+    assert resumed.optimizer.gossip.bits is None
 
 
 def test_a_state_of_gossip_goes_on_gossiping():
@@ -408,8 +408,8 @@ def test_a_state_of_gossip_goes_on_gossiping():
     assert torch.equal(resumed.train(range(3, 6)), first.train(range(3, 6)))
 
 
-@pytest.mark.parametrize("options", [{"algorithm": "gossip"}, {"graph": "ring"}, {"algorithm": "adpsgd"}], ids=str)
-def test_int4_is_refused_for_gossip_and_for_single_tensors(options):
+@pytest.mark.parametrize("options", [{"graph": "ring"}, {"algorithm": "adpsgd"}], ids=str)
+def test_int4_is_refused_for_graphs_and_for_single_tensors(options):
     with pytest.raises(ValueError, match="int4 `compression` is a format of gradients"):
         Script(compression="int4", **options)
     with pytest.raises(ValueError, match="only in DistributedOptimizer"):

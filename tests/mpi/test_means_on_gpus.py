@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gpu_costs import COUNTING_RANK, counted_costs
+from jobs.scripts.forced_plans import always_delay
 from mean_scripts import Script, assert_equal_on_all_ranks, pretend_nodes, sgd
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
@@ -19,7 +20,6 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers import allreduce
 from hvd_gossip.comm.transport import script_group, torch_group
 from hvd_gossip.comm.transport.batches import BatchBackend
-from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
@@ -231,19 +231,10 @@ LAYOUTS = {"grid": [0, 1, 2, 3], "pairs": [0, 0, 2, 2], "interleaved": [0, 1, 0,
 def test_each_stage_takes_collectives_with_the_bits_of_batches(cuda, layout, options, monkeypatch):
     pretend_nodes(monkeypatch, LAYOUTS[layout])
     monkeypatch.setattr(packed_means, "MAX_GROUP", 3)
-    # This keeps gossip's exact mean of a node out of NCCL's sum, which rounds differently from a running mean.
-    monkeypatch.setattr(CliqueTransport, "_format_for", lambda self, *_: self._format)
     script = Script(device="cuda", **options)
     script.train(range(3))
-    start = BatchBackend.start
-
-    def start_in_node(backend, peers, *slices):
-        # Gossip's exact mean of a node is no stage.
-        assert options and {LAYOUTS[layout][rank] for rank in peers.sources} == {LAYOUTS[layout][hvd.rank()]}
-        return start(backend, peers, *slices)
-
     with monkeypatch.context() as patch:
-        patch.setattr(BatchBackend, "start", start_in_node)
+        patch.setattr(BatchBackend, "start", lambda *_: pytest.fail("a stage has sent a batch of messages"))
         result = script.train(range(3, 6))
     script.optimizer.gossip.cancel_pending()
     assert cuda.groups[0].collectives
@@ -490,7 +481,7 @@ def test_a_captured_hook_is_refused(here, cuda, monkeypatch):
 METHODS = {
     "default": {"compression": "int4"},
     "exact": {},
-    "gossip": {"algorithm": "gossip"},
+    "gossip": {"algorithm": "gossip:delay=true"},
     "overlap": {"algorithm": "dpsgd:order=awc", "overlap": True},
     "delay": {"algorithm": "diloco:period=2,delay=1"},
 }
@@ -528,6 +519,7 @@ def add_sums(script, group, other):
 @pytest.mark.parametrize("other", ["fsdp", "all_reduce", "optimizer"])
 @pytest.mark.parametrize("method", METHODS)
 def test_other_communicators_cannot_deadlock(here, cuda, method, other, keeps_order, monkeypatch, recwarn):
+    always_delay(monkeypatch.setattr)
     if not keeps_order:
         monkeypatch.setenv(LAUNCH_ORDER, "0")
     pending = []

@@ -2,12 +2,11 @@
 
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
+from gossip_scripts import Script
+from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
-
-from .test_adaptive_groups import Script
 
 pytestmark = pytest.mark.usefixtures("initialized")
 

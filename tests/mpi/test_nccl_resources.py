@@ -163,7 +163,7 @@ def test_a_block_that_does_not_close_is_an_error_on_all_ranks(here, cuda, monkey
 @pytest.mark.ranks(4, 7, 8, reason="blocks and groups need four ranks")
 @pytest.mark.usefixtures("small_lattices")
 @pytest.mark.parametrize("compression", [None, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("kind", ["edges", "lattice", "one block", "cliques", "mean", "groups", "groups on a lattice"])
+@pytest.mark.parametrize("kind", ["edges", "lattice", "one block", "cliques", "groups", "groups on a lattice"])
 def test_vectors_of_any_length_travel_aligned(here, cuda, monkeypatch, kind, compression):
     n = here.size
     pretend_nodes(monkeypatch, range(n))
@@ -173,7 +173,6 @@ def test_vectors_of_any_length_travel_aligned(here, cuda, monkeypatch, kind, com
         "edges": star(n),
         "one block": complete(n),
         "cliques": Partition("most and one", torch.arange(n).clamp(max=1).numpy()),
-        "mean": Partition("all", torch.zeros(n, dtype=torch.int64).numpy()),
     }
     schedule = StaticSchedule(graphs.get(kind) or ring(count or n))
     mixer = mixer_on_gpu(here, schedule, compression, sizes)

@@ -22,10 +22,11 @@ from hvd_gossip.mixing.writes import WriteDetector
 
 SPECS = [name + ":period=2" * ("period" in inspect.signature(build).parameters) for name, build in ALGORITHMS.items()]
 SPECS += ["dpsgd:order=awc", "push_sum:stale=true", "average_state:base=d2", "periodic_gossip:period=2,base=choco"]
+SPECS += ["gossip", "gossip:delay=true"]
 SPECS += ["noloco:period=3,delay=2,xi=0.5", "delayed:average=global", "gradient_tracking:order=atc"]
 UNLIKE_PLAIN = ("delayed", "dasgd", "diloco", "noloco", "quasi_global", "push_sum:stale")
 """Methods whose equal replicas take other steps than their optimizer would alone."""
-BY_GLOO = ("adaptive_groups", "dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
+BY_GLOO = ("dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
 BY_GLOO += ("delay_by_one",)
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
 
@@ -42,7 +43,6 @@ def paths(spec):
     others = ["groups"] * can.supports_groups + ["fit_to_link", "node_peers", "overlap on node_peers"] * (
         spec == "dpsgd"
     )
-    others += ["delay with overlap", "delay with overlap by messages"] * (spec == "adaptive_groups")
     others += ["gloo", *["overlap by gloo"] * bool(overlaps)] * (spec in BY_GLOO)
     return ["rows"] + ["slices", "messages", *overlaps, *others] * (not method.centralized)
 
@@ -63,7 +63,7 @@ def case(request, here, monkeypatch):
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", "0" if "messages" in path else "1")
     if path == "slices":
         monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
-    if "delay" in path:
+    if "delay=true" in spec:
         always_delay(monkeypatch.setattr)
     method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
     may_keep_weights = "equal_data" in request.node.name and is_like_plain(spec)
@@ -77,9 +77,9 @@ def case(request, here, monkeypatch):
     hvd.DistributedOptimizer(
         script.optimizer,
         backward_passes_per_step=2,
-        algorithm=f"{spec}:delay=true" if "delay" in path else spec,
+        algorithm=spec,
         allreduce_backend="mpi",
-        graph=None if method.centralized or spec == "adaptive_groups" else graph,
+        graph=None if method.centralized else graph,
         transport="gloo" if "gloo" in path else "auto",
         fit_to_link=path == "fit_to_link",
         overlap=script.model if "overlap" in path else None,

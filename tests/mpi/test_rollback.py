@@ -5,6 +5,7 @@ import math
 
 import pytest
 import torch
+from jobs.scripts.forced_plans import always_delay
 from linear_scripts import distribute, line, train
 
 from hvd_gossip import torch as hvd
@@ -41,17 +42,16 @@ def test_an_asynchronous_exchange_leaves_nan_on_its_rank(here, monkeypatch, way,
 
 
 @pytest.mark.parametrize(
-    "way", ["adaptive_groups:delay=true", "delay_by_one", "delayed", "dasgd:period=2", "adpsgd", "fit_to_link"]
+    "way", ["gossip:delay=true", "delay_by_one", "delayed", "dasgd:period=2", "adpsgd", "fit_to_link"]
 )
 @pytest.mark.parametrize("later_steps", [0, 1])
-def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, way, later_steps):
+def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, way, later_steps, monkeypatch):
     """The weights are loaded soon after they were saved, which is a small write on ranks that are still finite."""
+    always_delay(monkeypatch.setattr)
     model = line(1.0)
     overlap = {"overlap": model} if "delay=true" in way else {}
     optimizer = distribute(torch.optim.SGD(model.parameters(), lr=0.001), way, **overlap)
     train(model, optimizer, 2)
-    while overlap and here.size > 1 and optimizer.gossip.feedback.controller.delays.max_run < 4:
-        train(model, optimizer, 1)
     weights = copy.deepcopy(model.state_dict())
     train(model, optimizer, 1)
     bad_step(model, optimizer)

@@ -4,11 +4,12 @@ from functools import partial
 
 import pytest
 import torch
-from adaptive_reference import packed_squares
+from jobs.scripts.forced_plans import always_delay
+from small_regression import packed_squares
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback import local_update, second_moments
+from hvd_gossip.algorithms.feedback import second_moments
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport.choice import TransportChoice
@@ -42,16 +43,15 @@ def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, m
         assert torch.equal(mean, packed_means.mean_of_packed_rows(few_bits.PackedSquares(rows))[0])
 
 
-@pytest.mark.parametrize("algorithm", ["adaptive_groups:tolerance=1e9", "adaptive_groups:tolerance=1e9,delay=true"])
 @pytest.mark.parametrize(
     "kind", [torch.optim.AdamW, partial(torch.optim.Adam, fused=True), torch.optim.RMSprop, torch.optim.Adafactor]
 )
-def test_the_shortcuts_for_large_tensors_on_a_cpu_change_nothing(kind, algorithm, monkeypatch):
+def test_the_shortcuts_for_large_tensors_on_a_cpu_change_nothing(kind, monkeypatch):
     def trained():
         shapes = [(260, 257), (5,), (70, 3)]
         parameters = [nn.Parameter(torch.ones(shape)) for shape in shapes]
         groups = [{"params": parameters[:1], "lr": 0.02}, {"params": parameters[1:]}]
-        optimizer = hvd.DistributedOptimizer(kind(groups, lr=0.01), algorithm=algorithm)
+        optimizer = hvd.DistributedOptimizer(kind(groups, lr=0.01), graph="ring")
         options = [dict(group) for group in optimizer.param_groups]
         generator = torch.Generator().manual_seed(hvd.rank())
         for _ in range(14):
@@ -67,7 +67,6 @@ def test_the_shortcuts_for_large_tensors_on_a_cpu_change_nothing(kind, algorithm
     fast = trained()
     for job in (few_bits, updates):
         monkeypatch.setitem(vars(job.KERNELS), "library", None)
-    monkeypatch.setattr(local_update, "MIN_OWN_GROUP_LENGTH", 1 << 30)
     torch.testing.assert_close(fast, trained(), rtol=0, atol=2e-5)
 
 
@@ -93,19 +92,20 @@ def tasks(step):
     return inputs, torch.randint(3, (hvd.size(), 1), generator=generator)
 
 
-@pytest.mark.parametrize("algorithm", ["gossip", "adaptive_groups:delay=true,tolerance=1"])
+@pytest.mark.parametrize("options", [{"graph": "ring"}, {"algorithm": "gossip:delay=true"}], ids=str)
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9, weight_decay=0.1)])
-def test_heads_that_some_ranks_use_train_as_in_the_simulator(kind, algorithm):
+def test_heads_that_some_ranks_use_train_as_in_the_simulator(kind, options, monkeypatch):
+    always_delay(monkeypatch.setattr)
     factory = partial(kind, lr=0.02)
-    sim = Simulator(Heads(), hvd.size(), factory, loss_of, algorithm=algorithm, chunk=1, uneven=True)
+    sim = Simulator(Heads(), hvd.size(), factory, loss_of, chunk=1, uneven=True, **options)
     model = Heads()
-    optimizer = hvd.DistributedOptimizer(factory(model.parameters()), algorithm=algorithm, overlap=model)
+    optimizer = hvd.DistributedOptimizer(factory(model.parameters()), overlap=model, **options)
     for step in range(25):
         sim.step(tasks(step))
         optimizer.zero_grad()
         loss_of(model, *(part[hvd.rank()] for part in tasks(step))).backward()
         optimizer.step()
-        assert sum(head.weight.grad is not None for head in model.heads) == 1
+        assert "algorithm" in options or sum(head.weight.grad is not None for head in model.heads) == 1
     torch.testing.assert_close(model.state_dict(), sim.stack.replica(hvd.rank()).state_dict(), rtol=0, atol=1e-8)
     torch.testing.assert_close(model.heads[3].state_dict(), Heads().heads[3].state_dict())
 
@@ -128,7 +128,7 @@ def test_a_rank_that_has_joined_gives_a_sparse_embedding_a_sparse_gradient(algor
 def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_scaler):
     def trained(divides_gradients):
         weight = nn.Parameter(torch.zeros(256))
-        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.01), algorithm="gossip")
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.01), graph="ring")
         scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
         generator = torch.Generator().manual_seed(hvd.rank())
         for _ in range(25):
@@ -144,18 +144,3 @@ def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_sca
         return weight
 
     torch.testing.assert_close(trained(True), trained(False))
-
-
-def test_the_controller_knows_the_unscaled_loss_of_all_backward_passes():
-    weight = nn.Parameter(torch.zeros(4))
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.AdamW([weight], lr=0.0), backward_passes_per_step=2, algorithm="gossip"
-    )
-    scaler = torch.amp.GradScaler("cpu")
-    for _ in range(6):
-        optimizer.zero_grad()
-        for _ in range(2):
-            scaler.scale(weight.sum() + 0.25).backward()
-        scaler.step(optimizer)
-        scaler.update()
-    assert hvd.size() == 1 or optimizer.gossip.feedback.controller.state.loss == pytest.approx(0.5)

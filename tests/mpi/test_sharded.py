@@ -154,7 +154,6 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
     if sim.feedback:
         assert optimizer.gossip.feedback.gain == pytest.approx(sim.feedback.gain)
         assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
-        assert optimizer.gossip.feedback.group_size == sim.feedback.group_size
 
 
 @pytest.mark.usefixtures("replicated")
@@ -189,16 +188,18 @@ def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, me
 
 
 @pytest.mark.usefixtures("replicated")
-def test_sharded_replicas_delay_few_bit_averages_and_resume_exactly(here, mesh, monkeypatch):
+@pytest.mark.parametrize("compression", ["none", "int4"])
+def test_sharded_replicas_take_late_steps_and_resume_exactly(here, mesh, compression, monkeypatch):
     always_delay(monkeypatch.setattr)
-    model, optimizer = distributed(mesh, algorithm="adaptive_groups:bits=8,delay=true")
+    model, optimizer = distributed(mesh, algorithm="gossip:delay=true", compression=compression)
     train(here, model, optimizer, range(7))
-    assert optimizer.gossip.pending.count == 1
+    assert optimizer.gossip.feedback.is_delayed
     saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
     train(here, model, optimizer, range(7, 14))
     expected = values(model)
-    sim = simulated(here, mesh, "momentum", 14, algorithm="adaptive_groups:delay=true")
-    torch.testing.assert_close(expected, simulated_values(sim, mesh["replicate"].get_local_rank()), rtol=0, atol=0.02)
+    sim = simulated(here, mesh, "momentum", 14, algorithm="gossip:delay=true")
+    exact = simulated_values(sim, mesh["replicate"].get_local_rank())
+    torch.testing.assert_close(expected, exact, rtol=0, atol=0.02 if compression == "int4" else 1e-12)
     model.load_state_dict(saved[0])
     optimizer.load_state_dict(saved[1])
     train(here, model, optimizer, range(7, 14))
@@ -498,7 +499,7 @@ def test_the_gradients_of_a_custom_optimizer_are_averaged(here, mesh, algorithm)
         ({"algorithm": "periodic_gossip:period=2,base=choco"}, "which needs the whole model"),
         ({"algorithm": "average_state"}, "which needs the whole model"),
         ({"algorithm": "adaptive_period"}, "which needs the whole model"),
-        ({"kind": Custom, "algorithm": "adaptive_groups"}, "only the optimizers of torch.optim"),
+        ({"kind": Custom, "algorithm": "dpsgd"}, "only the optimizers of torch.optim"),
     ],
     ids=str,
 )

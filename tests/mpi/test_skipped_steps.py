@@ -12,7 +12,6 @@ from hvd_gossip import torch as hvd
 from .test_sharded import OPTIMIZERS, batches, network, values
 
 pytestmark = pytest.mark.usefixtures("initialized", "process_group")
-FEW_BITS = "adaptive_groups:bits=auto,delay=true"
 
 
 def attempt(model, optimizer, skips):
@@ -23,7 +22,7 @@ def attempt(model, optimizer, skips):
         optimizer.step()
 
 
-@pytest.mark.parametrize("way", ["gossip", FEW_BITS, "dpsgd", "local_sgd:period=4"])
+@pytest.mark.parametrize("way", ["gossip", "gossip:delay=true", "dpsgd", "local_sgd:period=4"])
 @pytest.mark.parametrize("skipped", [{0: [0]}, {1: [5]}, {0: [1, 2], 1: [3], 2: [4], 3: [4, 5]}], ids=str)
 def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recwarn, way, skipped):
     model = line()
@@ -35,7 +34,7 @@ def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recw
         hvd.merge(model)
         assert optimizer.gossip.step_count == meeting * max(counts)
         expected = -meeting * sum(counts) / here.size
-        assert model.weight.mean().item() == pytest.approx(expected, abs=0.1 if way == FEW_BITS else 1e-9)
+        assert model.weight.mean().item() == pytest.approx(expected, abs=1e-9)
     assert any("has skipped" in str(warning.message) for warning in recwarn) == (counts[here.rank] < max(counts))
 
 

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
 from mpi4py import MPI
+from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from torch import nn
 
 from hvd_gossip import torch as hvd
@@ -200,6 +200,11 @@ def test_the_complete_graph_clips_as_plain_pytorch_does(clip):
     ],
 )
 def test_other_ways_of_clipping_are_refused(clip, options):
+    if "algorithm" in options and clip in (clip_by_value, clip_largest_entry):
+        # Without a graph, PyTorch's functions act on the mean.
+        results = [train(*build(algorithm=name), range(9), clip) for name in ("gossip", "mean")]
+        torch.testing.assert_close(*results)
+        return
     with pytest.raises(ValueError, match="was clipped or scaled, but not by the same factor"):
         train(*build(**options), range(9), clip)
 
@@ -262,7 +267,7 @@ def test_a_rank_may_skip_a_batch_that_it_has_clipped():
     assert optimizer.gossip.step_count == 6
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd:order=awc,gain=true", "gossip", "gossip:bits=auto,delay=true"])
+@pytest.mark.parametrize("algorithm", ["dpsgd:order=awc,gain=true", "gossip", "gossip:delay=true"])
 def test_clipping_works_with_background_averages_and_join(algorithm):
     model = build_model()
     optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), algorithm=algorithm, overlap=model)

@@ -104,7 +104,7 @@ def test_a_full_graph_trains_with_overlap_or_says_that_it_waits(here, form, recw
 
     torch._dynamo.reset()
     model = Net()
-    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "overlap", model)
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "overlap", model, algorithm="dpsgd")
     compiled = torch.compile(model if form == "module" else lambda x: model(x), backend="eager", fullgraph=True)
     for _ in range(4):
         optimizer.zero_grad()
@@ -135,7 +135,7 @@ def test_sharded_optimizers_cannot_gossip(here):
     try:
         optimizer = ZeroRedundancyOptimizer(line().parameters(), torch.optim.SGD, lr=0.1)
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer updates each shard"):
-            hvd.DistributedOptimizer(optimizer, algorithm="adaptive_groups")
+            hvd.DistributedOptimizer(optimizer, graph="ring")
         hvd.DistributedOptimizer(optimizer)
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer updates each shard"):
             optimizer.set_graph("ring")

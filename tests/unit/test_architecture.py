@@ -25,7 +25,7 @@ def test_the_figure_of_a_step_is_what_its_script_draws() -> None:
 
 def test_the_files_along_the_paths_of_a_step_exist() -> None:
     page = (ROOT / "docs" / "architecture.rst").read_text()
-    steps = page[page.index("\nNeighbors on a graph\n") : page.index("Gossip's exact averages")]
+    steps = page[page.index("\nNeighbors on a graph\n") : page.index("The simulator takes the same steps")]
     paths = re.findall(r"``(\w+/[\w/.]*)``", steps)
     assert len(paths) > 15
     assert [path for path in paths if not (ROOT / "hvd_gossip" / path).exists()] == []

@@ -95,7 +95,7 @@ def test_only_mpi_carries_what_needs_a_thread_or_survives_a_rank():
     assert "failed ranks" in why_mpi_only(algorithm("dpsgd"), Options(on_failure=True))
 
 
-@pytest.mark.parametrize("spec", ["allreduce", "adaptive_groups", "choco", "push_sum:stale=true"])
+@pytest.mark.parametrize("spec", ["allreduce", "gossip:delay=true", "choco", "push_sum:stale=true"])
 def test_the_trainer_and_the_simulator_refuse_with_the_same_words(spec):
     def simulate():
         Simulator(torch.nn.Linear(2, 2), 4, lambda p: torch.optim.SGD(p, lr=0.1), algorithm=spec, group_size=2)

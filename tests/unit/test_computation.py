@@ -35,7 +35,7 @@ def simulate(tmp_path, monkeypatch):
 @pytest.mark.parametrize("entry", [entry for entry in ENTRIES if "random_k" not in entry])
 def test_the_memory_format_changes_no_algorithm(simulate, entry, optimizer):
     """Only `random_k` differs, since it draws positions in memory."""
-    graph = "auto" if algorithm(entry).chooses_groups else "ring:weights=lazy"
+    graph = "auto" if algorithm(entry).name == "gossip" else "ring:weights=lazy"
     options = [f"--algorithm={entry}", f"--graph={graph}", optimizer, "--lr.base=0.01", "--optimizer.clip_norm=0.3"]
     expected = simulate("plain", *options, "--channels_last=false")
     assert simulate("last", *options) == pytest.approx(expected, rel=1e-4)

@@ -217,9 +217,7 @@ def test_the_recipe_fills_in_what_the_user_left_out(name: str, value: Any, recip
         "recipe_version": {"lr.scaling": "linear"},
     }.get(name, {})
     assert found == flat(before) | {"n": 4, "algorithm": found["algorithm"], "compression": "none"} | expected
-    assert found["algorithm"] == (
-        "adaptive_groups" if config.graph == "auto" else "dpsgd:gain=true,correct_momentum=auto"
-    )
+    assert found["algorithm"] == ("gossip" if config.graph == "auto" else "dpsgd:gain=true,correct_momentum=auto")
     assert nested(config) == before
 
 

@@ -17,7 +17,7 @@ N = 5
 WITH_OPTIONS = {"periodic_gossip": "period=2", "periodic_global_average": "period=2"}
 WITH_OPTIONS |= dict.fromkeys(["dasgd", "diloco", "noloco"], "period=3,delay=2")
 TABLE = [f"{name}:{WITH_OPTIONS[name]}" if name in WITH_OPTIONS else name for name in ALGORITHMS]
-WITHOUT_GRAPH = ("auto", "adaptive_groups", "allreduce")
+WITHOUT_GRAPH = ("auto", "gossip", "allreduce")
 SYNCHRONOUS = [entry for entry in TABLE if not algorithm(entry).asynchronous]
 
 

@@ -55,7 +55,7 @@ def test_every_algorithm_has_its_neighbors(name):
     method = algorithm(name + ":period=4" * name.startswith("periodic"))
     on_ring = {"periodic_gossip": 6.2, "noloco": 1.8}
     without_graph = {"solo": 1, "diloco": 1.8} | dict.fromkeys(("local_sgd", "dasgd", "adaptive_period"), 25.2)
-    without_graph |= dict.fromkeys(("allreduce", "adaptive_groups", "delay_by_one"), 96)
+    without_graph |= dict.fromkeys(("allreduce", "gossip", "delay_by_one"), 96)
     expected = (on_ring | without_graph).get(name, 13)
     assert count_neighbors(method, graphs.schedule("ring", 96), 96)(0, 0) == expected
 

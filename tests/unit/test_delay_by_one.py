@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, gradients, loss
 from quadratics import Quadratics, run
+from small_regression import OPTIMIZERS, batch, build_model, flat, gradients, loss
 
 from hvd_gossip.dbench.step_costs import step_costs
 from hvd_gossip.sim import Simulator

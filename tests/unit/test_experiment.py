@@ -319,8 +319,8 @@ def test_equal_bytes_count_the_default_as_the_most_that_it_can_send(tmp_path):
     assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "default": {}}, 8, 28) == {"ring": 28, "default": 32}
 
 
-def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_squares(tmp_path):
-    """Allreduce sends 30 * 32 bits per value. Gossip sends 5.375 per epoch, and 4.5 more with Adam."""
+def test_equal_bytes_count_gossip_between_nodes_in_four_bits(tmp_path):
+    """Allreduce sends 30 * 32 bits per value. Gossip sends 4.375 per epoch with any optimizer."""
     nodes = {"clock": {"parameters": 1e6}}
     implementations = {
         "allreduce": {"algorithm": "allreduce"},
@@ -328,7 +328,7 @@ def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_square
         "adam": nodes | {"optimizer": {"name": "adam"}},
     }
     epochs = epochs_of(tmp_path, implementations, 4, 30)
-    assert epochs == pytest.approx({"allreduce": 30, "gossip": 960 / 5.375, "adam": 960 / 9.875}, abs=2)
+    assert epochs == pytest.approx({"allreduce": 30, "gossip": 960 / 4.375, "adam": 960 / 4.375}, abs=2)
 
 
 def test_the_momentum_correction_costs_no_bytes(tmp_path):

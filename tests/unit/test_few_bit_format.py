@@ -1,4 +1,4 @@
-"""The format of gossip's differences and squares, and the kernels for it and for the updates."""
+"""The format of the squares that gossip shares on a graph, and the kernels for it and for the updates."""
 
 import math
 from pathlib import Path
@@ -6,20 +6,18 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from adaptive_reference import packed_squares
 from kernel_choice import use_kernels
+from small_regression import packed_squares
 
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Floor, PackedDifferences, PackedSquares, Replacements, Source, reference
-from hvd_gossip.migrations.few_bits import differences_in_format_2, squares_in_format_2, unpack_differences
+from hvd_gossip.compression.few_bits import Floor, PackedSquares, Replacements, reference
+from hvd_gossip.migrations.few_bits import squares_in_format_2
 from hvd_gossip.mixing.kernels import segments, updates
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList, elementwise
-from hvd_gossip.mixing.packed_means import Place, mean_of_packed_rows
+from hvd_gossip.mixing.packed_means import mean_of_packed_rows
 
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
-CPU = torch.device("cpu")
-BITS = range(1, 9)
 LENGTHS = [5, 1100, 64, 2100, 0]
 
 
@@ -40,132 +38,32 @@ def awkward_values(seed, rows, length):
     return values
 
 
-def packed(values, sizes, bits, anchor=None):
-    source = Source(values, few_bits.new_packed(len(values), sizes, bits), sizes, anchor)
-    few_bits.pack(source, bits)
-    return source
-
-
-def rounded(values, sizes, bits):
-    return few_bits.unpack(packed(values, sizes, bits).packed, sizes, bits)[:, : values.shape[1]]
-
-
 def corrections_of(parameter, before, momentum, squares, factor):
     lists = [TensorList([tensor]) for tensor in (parameter, before, momentum, squares)]
     return updates.Corrections(*lists, np.array([factor]))
 
 
-def take_means(form, dtype, length=1100):
-    sizes = few_bits.new_sizes(length, CPU)
-    anchor = awkward_values(7, 1, length)[0].nan_to_num(0, 0, 0) / 4
-    leftovers = {}
+def take_means(dtype, length=1100):
     results = []
     for step in range(3):
         # The rows of a matrix may lie further apart than their length.
         memory = torch.full((3, length + 64), 7, dtype=dtype)
         values = memory[:, :length].copy_(awkward_values(step, 3, length))
-        if form == "squares":
-            momentum, moment = (awkward_values(step + seed, 3, length).to(dtype) for seed in (4, 5))
-            own = packed_squares(values, Floor(momentum, moment.square(), 2.3) if step else None, limit=1.7)
-            (mean,) = mean_of_packed_rows(PackedSquares(own))
-            results += [own, mean, few_bits.unpack_squares(mean)]
-            continue
-        source = packed(values, sizes, form, anchor)
-        (mean,) = mean_of_packed_rows(PackedDifferences([source.packed], form, [sizes], leftovers=leftovers))
-        results += [source.packed, mean, few_bits.unpack(source.packed, sizes, form)]
-        few_bits.apply_mean(source, mean, form, torch.tensor([True, step != 1, True]))
-        results += [memory, anchor.clone(), sizes.clone(), *(leftover.clone() for leftover in leftovers.values())]
+        momentum, moment = (awkward_values(step + seed, 3, length).to(dtype) for seed in (4, 5))
+        own = packed_squares(values, Floor(momentum, moment.square(), 2.3) if step else None, limit=1.7)
+        (mean,) = mean_of_packed_rows(PackedSquares(own))
+        results += [own, mean, reference.unpack_squares(mean)]
     return results
 
 
-MAIN_FORMATS = [(1, torch.float32), (5, torch.bfloat16), ("squares", torch.float32)]
-OTHER_FORMATS = [
-    *((bits, torch.float32) for bits in BITS[1:]),
-    (2, torch.bfloat16),
-    (4, torch.float16),
-    (3, torch.float64),
-    ("squares", torch.bfloat16),
-]
-
-
-@pytest.mark.parametrize(
-    ("name", "form", "dtype"),
-    [
-        *((name, *case) for name in ("operators", "c without AVX-512") for case in MAIN_FORMATS + OTHER_FORMATS),
-        *(("triton", *case) for case in MAIN_FORMATS),
-        *(pytest.param("triton", *case, marks=pytest.mark.exhaustive) for case in OTHER_FORMATS),
-    ],
-    ids=str,
-)
-def test_all_kernels_give_the_bits_of_those_in_c(name, form, dtype, monkeypatch):
+@pytest.mark.parametrize("name", ["operators", "c without AVX-512", "triton"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_all_kernels_give_the_bits_of_those_in_c(name, dtype, monkeypatch):
     use_kernels("c", few_bits.KERNELS, monkeypatch)
-    expected = take_means(form, dtype)
+    expected = take_means(dtype)
     use_kernels(name, few_bits.KERNELS, monkeypatch)
     monkeypatch.setattr(segments, "PIECE_BLOCKS", 7)
-    torch.testing.assert_close(take_means(form, dtype), expected, rtol=0, atol=0, equal_nan=True)
-
-
-@pytest.mark.parametrize("bits", BITS)
-@pytest.mark.parametrize("seed", range(3))
-def test_no_error_is_larger_than_its_value_whatever_the_sizes(bits, seed):
-    values = awkward_values(seed, 4, 2000)
-    sizes = few_bits.first_sizes(10 ** (5 * noise(seed + 9, 2000)))
-    expected = values.nan_to_num(0, 0, 0).double()
-    assert ((rounded(values, sizes, bits) - expected).abs() <= expected.abs() * (1 + 1e-6)).all()
-
-
-@pytest.mark.parametrize("bits", BITS)
-@pytest.mark.parametrize("spread", [0, 1, 5])
-def test_no_step_is_coarser_than_without_sizes(bits, spread):
-    values = noise(0, 4, 6400) * 10 ** (spread * noise(1, 4, 6400) / 2)
-    sizes = few_bits.first_sizes(10 ** (5 * noise(2, 6400)))
-    found = rounded(values, sizes, bits).view(-1, 64)
-    values = values.view(-1, 64)
-    # The step is sent in bfloat16.
-    half_step = values.abs().amax(1, keepdim=True) / (2**bits - 2 * (bits > 3)) * (1 + 2**-8)
-    # Up to 3 bits clip the largest values.
-    errors = (found - values).abs() if bits > 3 else found.abs() - values.abs()
-    assert (errors <= half_step).all()
-    assert bits == 1 or (found != 0)[values.abs() > half_step].all()
-
-
-@pytest.mark.parametrize(("bits", "limit"), [(1, 0.6), (2, 0.17), (3, 0.05), (4, 0.013), (5, 0.003), (8, 0.0001)])
-@pytest.mark.parametrize("neighbors", [1, 1e4, 1e8, 1e16])
-def test_once_sizes_are_known_the_error_does_not_grow_with_the_neighbors(bits, limit, neighbors):
-    scales = torch.ones(6400)
-    scales[::7] = neighbors
-    values = noise(0, 1, 6400) * scales
-    error = rounded(values, few_bits.first_sizes(scales), bits) - values
-    assert error[0, scales == 1].square().mean() < limit * (1 if neighbors == 1 else 4)
-
-
-@pytest.mark.parametrize("name", ["c", "c without AVX-512", "triton"])
-@pytest.mark.parametrize("has_squares", [False, True])
-def test_a_mean_corrects_the_momentum_in_the_same_pass(name, has_squares, monkeypatch):
-    use_kernels(name, few_bits.KERNELS, monkeypatch)
-    x, anchor, momentum, roots = noise(0, 4, 100)
-    x[7] = anchor[7] = -math.inf
-    sizes = few_bits.new_sizes(100, CPU)
-    correction = corrections_of(x, x.clone(), momentum, roots.square() if has_squares else None, 0.3)
-    expected = momentum.clone()
-    separate = correction._replace(momenta=TensorList([expected]))
-    mean = packed(noise(1, 1, 100), sizes, 4).packed[0]
-    few_bits.apply_mean(packed(x[None], sizes, 4, anchor), mean, 4, torch.tensor([True]), correction)
-    assert not torch.equal(momentum, expected)
-    updates.correct_momenta(separate)
-    assert torch.equal(momentum, expected)
-
-
-def test_what_a_sum_rounds_away_is_sent_later():
-    form = 1
-    sizes = few_bits.new_sizes(640, CPU)
-    parts = packed(noise(0, 3, 640), sizes, form).packed
-    weights = [0.5, 0.3, 0.2]
-    mean = PackedDifferences([], form, [sizes], leftovers={})
-    sums = few_bits.unpack(torch.stack([mean.sum(parts, weights, Place(0, 0, ())) for _ in range(200)]), sizes, form)
-    exact = torch.tensor(weights) @ few_bits.unpack(parts, sizes, form)
-    assert (sums[0] - exact).norm() > 0.2 * exact.norm()
-    assert (sums.mean(0) - exact).norm() < 0.02 * exact.norm()
+    torch.testing.assert_close(take_means(dtype), expected, rtol=0, atol=0, equal_nan=True)
 
 
 @pytest.mark.parametrize("replicas", [2, 33, 100])
@@ -244,21 +142,6 @@ def test_squares_of_many_tensors_are_packed_in_any_pieces(name, rows, monkeypatc
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
-def test_each_span_of_differences_begins_a_block(name, monkeypatch):
-    use_kernels(name, few_bits.KERNELS, monkeypatch)
-    spans = segments.Spans(LENGTHS[:-1])
-    values = noise(0, 2, sum(LENGTHS))
-    anchor = noise(1, sum(LENGTHS))
-    parts = zip(values.split(LENGTHS[:-1], dim=1), anchor.split(LENGTHS[:-1]), strict=True)
-    expected = [packed(part, few_bits.new_sizes(len(start), CPU), 3, start).packed for part, start in parts]
-    sizes = few_bits.new_sizes(64 * spans.blocks, CPU)
-    source = Source(values, few_bits.new_packed(2, sizes, 3), sizes, anchor, spans)
-    for blocks in (range(7), range(7, 30), range(30, 99)):
-        few_bits.pack(source, 3, blocks)
-    assert torch.equal(source.packed, torch.cat(expected, dim=1))
-
-
-@pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("layout", ["contiguous", "channels last", "rows apart", "stacked kernels", "transposed"])
 def test_updates_follow_their_equations_and_leave_infinite_values_alone(name, layout, monkeypatch):
     use_kernels(name, updates.KERNELS, monkeypatch)
@@ -285,28 +168,9 @@ def test_updates_follow_their_equations_and_leave_infinite_values_alone(name, la
     torch.testing.assert_close(updates.lerp(x, x + 4, 0.75), x + 3)
 
 
-@pytest.mark.parametrize("name", ["c", "triton", "operators"])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("neighbor", [1.0, -1e9, -math.inf])
-def test_the_sums_of_blocks_notice_a_change_of_any_value(name, dtype, neighbor, monkeypatch):
-    use_kernels(name, updates.KERNELS, monkeypatch)
-    values = noise(0, 101).to(dtype)
-    values[100] = neighbor
-    changed = values + torch.eye(101)[:100]
-    moves = (updates.sum_blocks(changed) - updates.sum_blocks(values)).abs().sum(1)
-    torch.testing.assert_close(moves, torch.ones(100), rtol=0, atol=0.05)
-
-
-def test_differences_in_the_first_format_are_read_as_release_0_3_read_them():
-    examples = torch.load(Path(__file__).parents[1] / "released/few_bits_format_1.pt")
-    assert [bits for bits, _, _ in examples] == list(range(1, 9))
-    for bits, packed, values in examples:
-        torch.testing.assert_close(unpack_differences(packed, bits)[:, :100], values)
-
-
-def test_the_second_format_is_read_as_release_0_4_read_it():
+def test_squares_in_the_second_format_are_read_as_release_0_4_read_them():
     sizes, examples = torch.load(Path(__file__).parents[1] / "released/few_bits_format_2.pt")
-    assert [bits for bits, *_ in examples] == [*BITS, 1, 2]
-    for bits, is_square, packed, values in examples:
-        unpack = squares_in_format_2 if is_square else differences_in_format_2
-        assert torch.equal(unpack(packed, sizes, bits), values)
+    squares = [(bits, packed, values) for bits, is_square, packed, values in examples if is_square]
+    assert [bits for bits, *_ in squares] == [1, 2]
+    for bits, packed, values in squares:
+        assert torch.equal(squares_in_format_2(packed, sizes, bits), values)

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 from kernel_choice import use_kernels
+from small_regression import packed_squares
 
 from hvd_gossip.compression import few_bits, four_bits
 from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
@@ -180,12 +181,9 @@ def test_the_trial_on_a_gpu_runs_each_variant_and_would_pass(job, dtype, monkeyp
     torch.testing.assert_close(job.example(torch.device("cpu"), dtype), expected, rtol=0, atol=0)
     assert {variant[0] for variant in tried} == {name for name in vars(module) if name.endswith("_kernel")}
     monkeypatch.setattr(module, "launch", check_launch)
-    for bits, length in enumerate([256, 272, 300, 1024], 1):
+    for length in [256, 272, 300, 1024]:
         take_means(0, length, dtype)
-        sizes = few_bits.new_sizes(length, torch.device("cpu"))
-        source = few_bits.Source(noise(0, 1, length).to(dtype), few_bits.new_packed(1, sizes, bits), sizes)
-        few_bits.pack(source, bits)
-        few_bits.unpack(source.packed, sizes, bits, learns=True)
+        packed_squares(noise(0, 1, length).to(dtype))
 
 
 def test_a_triton_that_flushes_denormal_operands_gives_the_same_bits(monkeypatch):

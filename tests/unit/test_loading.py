@@ -173,7 +173,7 @@ def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, c
     assert f"evaluated on {each} test samples" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("algorithm", ["adaptive_groups:bits=auto,delay=true", "adpsgd"])
+@pytest.mark.parametrize("algorithm", ["gossip:delay=true", "adpsgd"])
 def test_a_signal_ends_an_evaluation_which_the_resumed_run_repeats(monkeypatch, algorithm):
     options = [f"--data.folder={write_cifar('.', test=300)}", "--data.batch_size=8", f"--algorithm={algorithm}"]
     calls = []

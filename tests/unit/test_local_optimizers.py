@@ -137,7 +137,7 @@ class MasterSGD(torch.optim.Optimizer):
             p.copy_(self.state[p].setdefault("master", p.clone()).sub_(p.grad, alpha=self.defaults["lr"]))
 
 
-@pytest.mark.parametrize("algorithm", ["adaptive_groups", "dpsgd:order=awc"])
+@pytest.mark.parametrize("algorithm", ["dpsgd", "dpsgd:order=awc"])
 def test_master_weights_follow_the_averages_also_after_resuming(algorithm):
     results = []
     for kind in (torch.optim.SGD, MasterSGD):

@@ -17,18 +17,18 @@ from hvd_gossip.sim import Simulator
 
 ON_GRAPH = "dpsgd:gain=true"
 CORRECTED = "dpsgd:gain=true,correct_momentum=auto"
-FEW_BITS = "gossip:bits=auto,delay=true"
+FEW_BITS = "gossip:delay=true"
 
 
 @pytest.mark.parametrize(
     ("arguments", "in_scripts", "in_commands"),
     [
-        ({}, "mean", "adaptive_groups"),
-        ({"spans_nodes": True}, "mean", "adaptive_groups:bits=auto"),
+        ({}, "mean", "gossip"),
+        ({"spans_nodes": True}, "mean", "gossip"),
         ({"algorithm": "mean"}, "mean", "mean"),
-        ({"algorithm": "gossip"}, "adaptive_groups", "adaptive_groups"),
-        ({"algorithm": "gossip", "spans_nodes": True, "compression": None}, "adaptive_groups", "adaptive_groups"),
-        ({"overlap": True}, "adaptive_groups", "adaptive_groups"),
+        ({"algorithm": "gossip"}, "gossip", "gossip"),
+        ({"algorithm": "gossip", "spans_nodes": True, "compression": None}, "gossip", "gossip"),
+        ({"overlap": True}, "gossip", "gossip"),
         ({"compression": INT4}, "allreduce", "allreduce"),
         ({"has_graph": True}, CORRECTED, CORRECTED),
         ({"fit_to_link": True}, ON_GRAPH, ON_GRAPH),
@@ -195,7 +195,8 @@ def test_a_sketch_keeps_the_norm_of_structured_gradients(kind, monkeypatch):
 
 def test_only_clipping_changes_the_rule_for_adams_gain():
     adamw = partial(optim.AdamW, lr=0.01)
-    plain, unreached, clipped = (train(16, adamw, 3, clip_norm=limit).feedback.gain for limit in (None, 100.0, 0.3))
+    sims = [train(16, adamw, 3, graph="exponential", clip_norm=limit) for limit in (None, 100.0, 0.3)]
+    plain, unreached, clipped = (sim.feedback.gain for sim in sims)
     assert plain == unreached
     assert clipped > plain
 
@@ -208,7 +209,7 @@ def simulate(folder, *options):
 @pytest.mark.parametrize(
     ("options", "stored", "line"),
     [
-        ([], "adaptive_groups", "algorithm gossip;"),
+        ([], "gossip", "algorithm gossip;"),
         (["--algorithm=mean"], "mean", "algorithm mean; averaging gradients in 4 bits"),
         (["--graph=ring"], CORRECTED, "algorithm gossip on graph ring;"),
         (["--graph=ring", "--algorithm=gossip"], CORRECTED, "algorithm gossip on graph ring;"),

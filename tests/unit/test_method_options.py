@@ -36,7 +36,7 @@ def results(run):
 @pytest.mark.parametrize(
     ("first", "second", "name"),
     [
-        ({}, {"algorithm": "gossip"}, "adaptive_groups"),
+        ({}, {"algorithm": "gossip"}, "gossip"),
         ({"graph": "ring"}, {"graph": "ring", "algorithm": "gossip"}, "ring-gossip"),
         ({"compression": "int4"}, {"compression": "int4", "algorithm": "allreduce"}, "allreduce-int4"),
     ],
@@ -81,8 +81,8 @@ def test_allreduce_survives_a_failure_in_the_last_step_of_an_epoch():
     assert [step for step, *_ in results("run")] == [4]
 
 
-@pytest.mark.parametrize("options", [{"algorithm": "gossip"}, {"graph": "ring"}, {"overlap": True}], ids=str)
-def test_four_bits_are_refused_with_gossip(options, capsys):
+@pytest.mark.parametrize("options", [{"algorithm": "dpsgd"}, {"graph": "ring"}], ids=str)
+def test_four_bits_are_refused_on_a_graph(options, capsys):
     with pytest.raises(SystemExit):
         simulate(compression="int4", **options)
     assert "is a format of gradients" in capsys.readouterr().err

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, gradients, loss
 from graph_specs import GRAPH_SPECS
+from small_regression import OPTIMIZERS, batch, build_model, flat, gradients, loss
 
 from hvd_gossip.algorithms import LocalOptimizer, algorithm, momentum_correction
 from hvd_gossip.algorithms.compatibility import Options, check_options

@@ -15,7 +15,8 @@ from hvd_gossip.sim import Simulator
 
 REPLICAS, STEPS = 4, 60
 SHAPES = {"dense": (16, 16), "rare_rows": (48, 8), "head": (8, 16), "skewed": (8, 16)}
-ONE_GROUP = "adaptive_groups:tolerance=1e-30"
+COMPLETE = {"graph": "complete"}
+ALLREDUCE = {"algorithm": "allreduce"}
 
 
 def draw_optimizer(draw):
@@ -74,7 +75,7 @@ def clipped(gradients, is_mean):
     return [gradient / norms[:, None, None] for gradient in gradients]
 
 
-def movements(seed, algorithm):
+def movements(seed, method):
     """Return how far each tensor of the mean model moves, and a description of the case."""
     draw = random.Random(seed)
     kind, options = draw_optimizer(draw)
@@ -89,11 +90,11 @@ def movements(seed, algorithm):
     model = Model(dtype)
     before = {name: parameter.detach().double().clone() for name, parameter in model.named_parameters()}
     factory = partial(kind, **options)
-    sim = Simulator(model, REPLICAS, factory, lambda f, *g: f(*g), algorithm=algorithm, chunk=1, uneven=True)
+    sim = Simulator(model, REPLICAS, factory, lambda f, *g: f(*g), chunk=1, uneven=True, **method)
     for _ in range(STEPS):
         gradients = draw_gradients(generator, signals, passes)
         if clips:
-            gradients = clipped(gradients, is_mean=algorithm == "allreduce")
+            gradients = clipped(gradients, is_mean=method is ALLREDUCE)
         sim.step(tuple(gradient.to(dtype) for gradient in gradients))
     moved = {name: values.double().mean(0) - before[name] for name, values in sim.stack.parameters.items()}
     return moved, f"{kind.__name__}({options}) in {dtype}, {passes} passes, clipping: {clips}"
@@ -114,18 +115,20 @@ def compare(found, expected, description):
 @pytest.mark.sampled(18, shift=17)
 @pytest.mark.parametrize("seed", range(48))
 def test_each_tensor_moves_as_with_allreduce(seed):
-    expected, _ = movements(seed, "allreduce")
-    found, description = movements(seed, ONE_GROUP)
+    expected, _ = movements(seed, ALLREDUCE)
+    found, description = movements(seed, COMPLETE)
     compare(found, expected, description)
 
 
 @cache
-def distance(algorithm, dtype):
+def distance(method, dtype):
     torch.manual_seed(0)
     model = nn.Linear(32, 32, bias=False).to(dtype)
     identity = torch.eye(32, dtype=dtype)
     factory = partial(optim.AdamW, lr=3e-4)
-    sim = Simulator(model, 16, factory, lambda f, g: (f(identity) * g).sum(), algorithm=algorithm)
+    sim = Simulator(
+        model, 16, factory, lambda f, g: (f(identity) * g).sum(), **(ALLREDUCE if method == "allreduce" else COMPLETE)
+    )
     signal = 0.3 * torch.randn(32, 32)
     for _ in range(100):
         sim.step(((signal + torch.randn(16, 32, 32)).to(dtype),))
@@ -137,13 +140,15 @@ def distance(algorithm, dtype):
 
 
 def test_bfloat16_weights_lose_no_more_of_their_small_steps_than_with_allreduce():
-    found = distance(ONE_GROUP, torch.bfloat16)
+    found = distance("gossip", torch.bfloat16)
     assert distance("allreduce", torch.bfloat16) < found < 1.05 * distance("allreduce", torch.float32)
 
 
-SHORT_STEPS = pytest.mark.xfail(strict=True, reason="bfloat16 rounds small steps away: gossip gets 0.94 of the way")
+@pytest.mark.xfail(strict=True, reason="with a weak signal, gossip on a graph moves the model 1.16 times as far")
+def test_small_steps_move_the_model_as_far_as_with_allreduce():
+    assert distance("gossip", torch.float32) == pytest.approx(distance("allreduce", torch.float32), rel=0.05)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=SHORT_STEPS)])
-def test_small_steps_move_the_model_as_far_as_with_allreduce_in_float32(dtype):
-    assert distance(ONE_GROUP, dtype) == pytest.approx(distance("allreduce", torch.float32), rel=0.05)
+@pytest.mark.xfail(strict=True, reason="bfloat16 rounds small steps away: gossip gets 0.94 of the way")
+def test_small_steps_move_bfloat16_weights_as_far_as_those_of_allreduce_in_float32():
+    assert distance("gossip", torch.bfloat16) == pytest.approx(distance("allreduce", torch.float32), rel=0.05)

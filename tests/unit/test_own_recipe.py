@@ -215,7 +215,6 @@ def task(folder):
         ("optimizer=lambda model, lr: optim.LBFGS(model.parameters(), lr)", {}, "LBFGS needs a closure"),
         ("optimizer=lambda model, lr: optim.Adam(model.parameters())", {}, "ignores lr"),
         ("optimizer=lambda model, lr: optim.Adam([torch.ones(1)], lr)", {}, "only parameters of the model"),
-        ('optimizer=own_recipes.OPTIMIZERS["lion"]', {}, "whether Lion normalizes gradients"),
         ('optimizer=own_recipes.OPTIMIZERS["lion"]', {"graph": "ring"}, "whether Lion normalizes gradients"),
         ("optimizer=lambda m, lr: [o := optim.SGD(m.parameters(), lr), setattr(o, 'step', id)][0]", {}, "was replaced"),
         ("optimizer=lambda m, lr: m.norm.bias.register_hook(abs) and optim.SGD(m.parameters(), lr)", {}, "hooks on"),

@@ -196,7 +196,7 @@ def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
     # The GPU also idles between the host's wait for it and the update.
     assert mean["seconds_per_step"] - 100 - mean["kernel_seconds_per_step"] == pytest.approx(0.0043)
     assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
-    assert methods["gossip"]["kernel_seconds_per_step"] == pytest.approx(0.073)
+    assert methods["gossip"]["kernel_seconds_per_step"] - mean["kernel_seconds_per_step"] == pytest.approx(0.0515)
 
 
 @pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e7"])
@@ -238,7 +238,7 @@ def test_a_graph_that_takes_the_same_time_is_not_called_faster(capsys):
 
 
 def test_ddp_is_recommended_where_it_wins(capsys):
-    main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0.01"])
+    main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0"])
     assert "best: PyTorch's DistributedDataParallel with its bf16_compress_hook\n" in capsys.readouterr().out
     main(["recommend", "ring", "-n", "16", "--compute", "0.1"])
     assert "best: PyTorch's DistributedDataParallel\n" in capsys.readouterr().out
@@ -289,28 +289,32 @@ def test_no_network_makes_the_4_bit_mean_faster_than_its_host():
     links = parse_links([f"{kind}_node:bandwidth=1e18,latency=0,overhead=0" for kind in ("intra", "inter")])
     job = {"parameters": 1.1e9, "bytes_per_parameter": 4, "compute": 0.0}
     training = Training(n=1024, machine=Machine(8, **links), epsilon=1e-3, seed=0, slowdown=1.0, **job)
-    assert ranking.four_bit_method(training, 1e20).seconds == pytest.approx(0.073, abs=0.001)
+    assert ranking.four_bit_methods(training, 1e20, None)[0].seconds == pytest.approx(0.073, abs=0.001)
 
 
-HOST_BOUND = "--ranks_per_node 1 --parameters 1000 --compute 0.1"
-"""Gossip's averages take the host's 33 ms."""
+SLOW_LINK = "--ranks_per_node 1 --parameters 1000 --compute 0.1 --link inter_node:bandwidth=8203,latency=0,overhead=0"
+"""The 4-bit mean of four ranks takes as long as the computation."""
 
 
-def test_gossip_is_ranked_as_if_no_average_were_delayed(capsys):
-    methods = {method["method"]: method for method in ranked_methods(capsys, "-n", "4", *HOST_BOUND.split())}
-    assert methods["gossip"]["seconds_per_step"] == pytest.approx(0.133, rel=1e-4)
-    assert methods["gossip"]["seconds_per_delayed_step"] == pytest.approx(0.1, rel=1e-4)
-    main(["recommend", "ring", "-n", "4", *HOST_BOUND.split()])
-    assert re.search(r"gossip +100 to 133 .* 1.05 to 1.40", capsys.readouterr().out)
+def test_gossip_is_ranked_as_if_no_step_were_late(capsys):
+    methods = {method["method"]: method for method in ranked_methods(capsys, "-n", "4", *SLOW_LINK.split())}
+    assert methods["gossip"]["seconds_per_step"] == methods["4-bit mean"]["seconds_per_step"] > 0.13
+    assert methods["gossip"]["seconds_per_delayed_step"] == pytest.approx(0.1 + ranking.IDLE_SECONDS, rel=1e-3)
+    main(["recommend", "ring", "-n", "4", *SLOW_LINK.split()])
+    assert re.search(r"gossip +101.3 to 134.6 ", capsys.readouterr().out)
 
 
-@pytest.mark.parametrize(("n", "bits", "seconds"), [(4, 4, 0.133 - 0.25 * 0.033), (8, 4, 0.133), (4, None, 0.133)])
-def test_a_run_of_few_bit_gossip_at_the_same_scale_tells_how_much_is_delayed(tmp_path, capsys, n, bits, seconds):
-    run = write_run(tmp_path / "run", algorithm="adaptive_groups" + ":bits=auto" * bool(bits), graph="auto")
-    change_records(run, bits=(bits, bits), delayed_part=(0.0, 0.5))
-    methods = ranked_methods(capsys, "--runs", str(run), "-n", str(n), *HOST_BOUND.split())
-    gossip = next(method for method in methods if method["method"] == "gossip")
-    assert gossip["seconds_per_step"] == pytest.approx(seconds, rel=1e-4)
+@pytest.mark.parametrize(("n", "compression", "part"), [(4, "auto", 0.25), (8, "auto", 0), (4, "none", 0)])
+def test_a_run_of_gossip_between_nodes_at_the_same_scale_tells_how_much_is_late(tmp_path, capsys, n, compression, part):
+    def gossip(*options):
+        methods = ranked_methods(capsys, *options, "-n", str(n), *SLOW_LINK.split())
+        return next(method for method in methods if method["method"] == "gossip")
+
+    run = write_run(tmp_path / "run", algorithm="gossip", compression=compression, graph="auto")
+    change_records(run, delayed_part=(0.0, 0.5))
+    assumed = gossip()
+    expected = (1 - part) * assumed["seconds_per_step"] + part * assumed["seconds_per_delayed_step"]
+    assert gossip("--runs", str(run))["seconds_per_step"] == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
@@ -341,7 +345,7 @@ def test_ada_says_which_part_of_its_run_is_counted(n, ranks_per_node, graph, exp
         ),
         ("-n 1008 ring complete", "ring is faster (16.39 vs. 18.39 ms), but mixes more slowly", False),
         ("-n 1008 ring", "Graphs above 100 steps come last", False),
-        ("-n 4 --ranks_per_node 4 --compute 0.1 ring", "It takes 1.13 times as long as DDP", True),
+        ("-n 8 --ranks_per_node 8 --compute 0.01 ring", "times as long as DDP, 16-bit hook", False),
     ],
 )
 def test_the_command_says_why_a_slower_row_comes_first(capsys, arguments, expected, has_allreduce):

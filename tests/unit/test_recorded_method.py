@@ -4,13 +4,14 @@ import pytest
 from run_folders import write_run
 
 from hvd_gossip.algorithms import ALGORITHMS
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import runs
 from hvd_gossip.train.records.run_folder import read_about, write_about
 
 
 def traits(run):
-    return run.centralized, run.has_graph, run.adapts_groups, run.label
+    return run.centralized, run.has_graph, run.is_gossip, run.label
 
 
 @pytest.mark.slow
@@ -19,13 +20,13 @@ def traits(run):
     [
         ("allreduce", [], (True, False, False, "mine (simulated)")),
         ("dpsgd", ["--graph", "ring"], (False, True, False, "mine, ring")),
-        ("adaptive_groups", [], (False, False, True, "mine")),
+        ("gossip", [], (False, False, True, "mine")),
     ],
 )
 def test_a_run_records_the_traits_of_its_algorithm(tmp_path, monkeypatch, base, options, expected):
     small = ["-n", "4", "--epochs", "1", "--data.fraction", "0.1", "--progress", "none", "--run", str(tmp_path)]
     with monkeypatch.context() as patch:
-        patch.setitem(ALGORITHMS, "mine", ALGORITHMS[base])
+        patch.setitem(ALGORITHMS, "mine", ALGORITHMS.get(base, Gossip))
         main(["simulate", "--algorithm", "mine", *small, *options])
     assert traits(runs.read(tmp_path)) == expected
 

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import torch
-from adaptive_reference import batch, build_model, loss
+from small_regression import batch, build_model, loss
 from torch import optim
 
 from hvd_gossip.sim import Simulator
@@ -27,7 +27,7 @@ def states(sim, name):
     return [torch.cat([state[name].flatten() for state in each.state.values()]) for each in sim.optimizers.all]
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "dpsgd:gain=true"])
+@pytest.mark.parametrize("algorithm", ["gossip", "dpsgd:gain=true"])
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
@@ -38,7 +38,7 @@ def states(sim, name):
     ],
 )
 def test_all_replicas_have_the_same_second_moments(kind, name, algorithm):
-    sim = Simulator(build_model(), 4, kind, loss, algorithm=algorithm, uneven=True)
+    sim = Simulator(build_model(), 4, kind, loss, algorithm=algorithm, graph="ring", uneven=True)
     warm_up(sim)
     for step in range(10):
         sim.step(batch(step, 4))
@@ -48,7 +48,7 @@ def test_all_replicas_have_the_same_second_moments(kind, name, algorithm):
 
 
 def test_the_correction_keeps_the_sum_of_the_momenta():
-    sim = Simulator(build_model(), 4, partial(optim.Adam, lr=0.03), loss, uneven=True)
+    sim = Simulator(build_model(), 4, partial(optim.Adam, lr=0.03), loss, graph="ring", uneven=True)
     warm_up(sim)
     expected = sum(states(sim, "exp_avg"))
     for step in range(20):
@@ -59,7 +59,7 @@ def test_the_correction_keeps_the_sum_of_the_momenta():
 
 def test_the_gain_does_not_lengthen_the_steps_of_values_without_noise():
     model = torch.nn.Linear(256, 1, bias=False)
-    sim = Simulator(model, 4, optim.Adam, lambda model, x: model(x).sum(), algorithm="adaptive_groups:bits=5")
+    sim = Simulator(model, 4, optim.Adam, lambda model, x: model(x).sum(), graph="complete")
     generator = torch.Generator().manual_seed(0)
     for _ in range(150):
         gradients = torch.randn(4, 256, generator=generator)
@@ -71,7 +71,7 @@ def test_the_gain_does_not_lengthen_the_steps_of_values_without_noise():
 
 
 def test_weights_that_one_replica_loads_do_not_inflate_the_second_moments():
-    sims = [Simulator(torch.nn.Linear(64, 1), 4, optim.Adam, lambda model, x: model(x).sum()) for _ in "ab"]
+    sims = [Simulator(torch.nn.Linear(64, 1), 4, optim.Adam, lambda f, x: f(x).sum(), graph="complete") for _ in "ab"]
     for step in range(80):
         if step == 50:
             sims[0].stack.parameters["weight"][0] += 10
@@ -82,8 +82,7 @@ def test_weights_that_one_replica_loads_do_not_inflate_the_second_moments():
 
 
 def test_a_run_resumes_exactly_while_its_squares_are_delayed():
-    spec = "adaptive_groups:delay=true,tolerance=1"
-    whole, resumed = (Simulator(build_model(), 4, optim.AdamW, loss, algorithm=spec) for _ in "ab")
+    whole, resumed = (Simulator(build_model(), 4, optim.AdamW, loss, graph="ring") for _ in "ab")
     while not whole.feedback.second_moments.delayed:
         whole.step(batch(whole.step_count, 4))
         assert whole.step_count < 30
@@ -97,7 +96,7 @@ def test_a_run_resumes_exactly_while_its_squares_are_delayed():
 def test_maximizing_the_negated_loss_is_the_same_training():
     def trained(sign, **options):
         factory = partial(optim.AdamW, lr=0.03, **options)
-        sim = Simulator(build_model(), 8, factory, lambda *arguments: sign * loss(*arguments))
+        sim = Simulator(build_model(), 8, factory, lambda *arguments: sign * loss(*arguments), graph="ring")
         for step in range(30):
             sim.step(batch(step, 8))
         return sim.buffers[0]

@@ -11,7 +11,7 @@ from hvd_gossip.mixing.matrix import MatrixMixer
 
 def test_every_entry_of_the_table_is_tested():
     # The default needs more than a mixer, and has tests of its own.
-    assert {entry.partition(":")[0] for entry in ENTRIES} | {"adaptive_groups"} == {
+    assert {entry.partition(":")[0] for entry in ENTRIES} == {
         name for name, build in ALGORITHMS.items() if not getattr(build, "asynchronous", False)
     }
 

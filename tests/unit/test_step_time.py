@@ -105,13 +105,14 @@ def test_a_packed_mean_crosses_the_network_less_if_it_begins_within_nodes(nodes:
     assert staged_mean_seconds(8, [stage.groups for stage in stages(8, nodes)], 1000, machine) == pytest.approx(vectors)
 
 
-def test_delayed_exact_averages_run_in_the_background_only_with_overlap() -> None:
-    def seconds(delayed_part: float, overlap: bool) -> float:
+def test_late_steps_hide_their_exchange() -> None:
+    def seconds(delayed_part: float) -> float:
         clock = ClockConfig(compute_time="constant:seconds=1", link="inter_node:bandwidth=6e6,latency=0,overhead=0")
-        config = TrainConfig(n=4, epochs=1, clock=clock, algorithm="adaptive_groups:delay=true", overlap=overlap)
-        return step_costs(config, 1e6, 100, [{"group_steps": {"4": 100}, "delayed_part": delayed_part}])[0].seconds
+        config = TrainConfig(n=4, epochs=1, clock=clock, algorithm="gossip:delay=true")
+        return step_costs(config, 1e6, 100, [{"delayed_part": delayed_part}])[0].seconds
 
-    assert [seconds(0, True), seconds(1, False), seconds(1, True)] == pytest.approx([2, 2, 1])
+    assert seconds(0) > 1.3
+    assert [seconds(0.5), seconds(1)] == pytest.approx([(seconds(0) + 1) / 2, 1])
 
 
 @pytest.mark.parametrize(
@@ -119,7 +120,7 @@ def test_delayed_exact_averages_run_in_the_background_only_with_overlap() -> Non
     [
         {"algorithm": "allreduce", "compression": "int4"},
         {"algorithm": "delay_by_one"},
-        {"algorithm": "adaptive_groups:bits=auto,delay=true"},
+        {"algorithm": "gossip:delay=true", "compression": "int4"},
         {"algorithm": "dpsgd:gain=true,correct_momentum=auto", "graph": "ada:k0=6,over=2", "overlap": True},
     ],
     ids=str,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hvd_gossip.cli.parsers import make_parser
-from hvd_gossip.graphs.analysis.methods import STEPS
+from hvd_gossip.graphs.analysis.methods import ASYNCHRONOUS_STEPS
 
 sys.path.append(str(Path(__file__).parents[2]))
 from mpi_scripts.studies.results import STUDIES, Results
@@ -51,7 +51,8 @@ def test_recommend_assumes_the_steps_that_the_study_has_found(method, condition)
     # An asynchronous schedule is a time, in which the straggler takes fewer steps.
     _, slow_rank = design.PACING[condition.hosts]
     taken = (design.HOSTS - 1 + 1 / slow_rank) / design.HOSTS
-    assert STEPS.get(method, 1) == pytest.approx(taken * max(map(relative_steps, design.TASKS)), abs=0.01)
+    assumed = ASYNCHRONOUS_STEPS if method == design.ASYNCHRONOUS else 1
+    assert assumed == pytest.approx(taken * max(map(relative_steps, design.TASKS)), abs=0.01)
 
 
 def plant(study, run, exchange=0.01, metric=None):

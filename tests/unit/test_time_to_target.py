@@ -226,15 +226,14 @@ def simulate_gossip(folder, clock=NODES, **options):
 @pytest.mark.parametrize(
     "options",
     [
-        # With Adam, the first 30 averages block, and two epochs have no more.
-        {"optimizer.name": "adamw", "lr.base": 0.0003, "epochs": 4},
-        {"algorithm": "adaptive_groups:tolerance=1,max_period=2", "overlap": True},
+        {"optimizer.name": "adamw", "lr.base": 0.0003},
+        {"algorithm": "gossip:tolerance=1", "compression": "none", "overlap": True},
     ],
     ids=str,
 )
 def test_a_run_that_is_retimed_for_its_own_nodes_takes_as_long_as_on_the_clock(tmp_path, options):
-    run = simulate_gossip(tmp_path, **options)
-    assert ("bits" in run.records[0]) == ("algorithm" not in options)
+    run = simulate_gossip(tmp_path, epochs=7, **options)
+    assert run.has_four_bits == ("algorithm" not in options)
     assert any(record.get("delayed_part") for record in run.records)
     # These are the default compute times, but a changed option makes the report compute the times anew.
     (timed,), _ = modelled_time.on_machine([run], {"compute_time": "constant:seconds=0.1"})
@@ -242,36 +241,29 @@ def test_a_run_that_is_retimed_for_its_own_nodes_takes_as_long_as_on_the_clock(t
     assert timed.elapsed[-1] == pytest.approx(run.elapsed[-1], rel=0.05)
 
 
-@pytest.mark.parametrize(("bits", "ranks_per_node"), [(None, 2), (3.5, 4)])
-def test_retiming_a_run_of_ranks_notes_if_gossip_would_choose_other_averages(tmp_path, bits, ranks_per_node):
-    run = runs.read(write_run(tmp_path / "run", algorithm="adaptive_groups" + ":bits=auto" * bool(bits), graph="auto"))
+@pytest.mark.parametrize(("compression", "ranks_per_node"), [("none", 2), ("auto", 4)])
+def test_retiming_a_run_of_ranks_notes_if_gossip_would_take_other_steps(tmp_path, compression, ranks_per_node):
+    run = runs.read(write_run(tmp_path / "run", algorithm="gossip", compression=compression, graph="auto"))
     for record in run.records:
-        record.update(bits=bits, group_steps={"4": 10})
+        record.update(delayed_part=0.5 * (compression == "auto"))
     (timed,), (note,) = modelled_time.on_machine([run], NODES | {"ranks_per_node": ranks_per_node})
     assert np.isfinite(timed.elapsed).all()
-    assert note.endswith("would take exact averages" if bits else "would take few-bit averages")
+    assert note.endswith("exact, blocking steps" if compression == "auto" else "4 bits and late steps")
     assert not modelled_time.on_machine([run], NODES | {"ranks_per_node": 6 - ranks_per_node})[1]
 
 
-def test_a_simulation_on_several_nodes_keeps_the_exact_averages_of_its_folder(tmp_path):
-    options = {"epochs": 1, "data.batch_size": 128}
-    simulate_gossip(tmp_path, algorithm="adaptive_groups", **options)
-    assert simulate_gossip(tmp_path, **options).config["algorithm"] == "adaptive_groups"
-
-
-@pytest.mark.parametrize(("options", "added"), [("tolerance=0.03", ",bits=auto"), ("bits=2", "")])
-def test_a_simulation_of_gossip_with_options_takes_few_bits_on_several_nodes(tmp_path, options, added):
-    arguments = {"algorithm": f"gossip:{options}", "epochs": 1, "data.batch_size": 128}
+def test_a_simulation_of_gossip_with_options_takes_four_bits_on_several_nodes(tmp_path):
+    arguments = {"algorithm": "gossip:tolerance=0.03", "epochs": 1, "data.batch_size": 128}
     run = simulate_gossip(tmp_path, **arguments)
-    assert run.config["algorithm"] == f"adaptive_groups:{options}{added}"
-    assert run.records[-1]["bits"] <= 5
+    assert run.config["algorithm"] == "gossip:tolerance=0.03"
+    assert run.has_four_bits
     # The same command finds its run again.
     assert simulate_gossip(tmp_path, **arguments).records == run.records
 
 
-def test_a_report_notes_if_the_seeds_of_an_implementation_took_different_averages(tmp_path):
-    names = ["adaptive_groups", "adaptive_groups:bits=auto"]
+def test_a_report_notes_if_the_seeds_of_an_implementation_ran_different_methods(tmp_path):
+    names = ["gossip", "adaptive_groups"]
     found = [runs.read(write_run(tmp_path / str(seed), algorithm=name, seed=seed)) for seed, name in enumerate(names)]
-    assert "gossip at n = 4 mixes runs of gossip and gossip in few bits" in groups.find_gaps(
+    assert "gossip at n = 4 mixes runs of adaptive_groups and gossip" in groups.find_gaps(
         [groups.Group("gossip", 4, found, 0)]
     )

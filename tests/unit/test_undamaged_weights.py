@@ -7,12 +7,11 @@ import pytest
 import torch
 from torch import nn
 
-from hvd_gossip.algorithms.feedback.anchor import checked_part
+from hvd_gossip.algorithms.registry import GOSSIP_ON_GRAPH
 from hvd_gossip.sim import Simulator
 
 REPLICAS, LENGTH = 3, 300
-GOSSIP = "adaptive_groups:bits=auto,delay=true,tolerance=10"
-FEW_BITS = [GOSSIP, *(f"adaptive_groups:bits={bits},delay=true,tolerance=10" for bits in (1, 2, 3, 4, 8))]
+LATE = "gossip:delay=true,tolerance=1e6"
 DILOCO = "diloco:period=3,outer_lr=1,outer_momentum=0,gain=false"
 OTHERS = ["dpsgd", "d2", "dasgd:period=2", "dsgd_ac", "noloco:period=2"]
 OPTIMIZERS = {"sgd": partial(torch.optim.SGD, lr=0.05, momentum=0.5), "adam": partial(torch.optim.Adam, lr=0.05)}
@@ -48,12 +47,8 @@ def fixed_values(seed, lowest):
 
 
 CASES = [
-    *(
-        (method, name, "auto")
-        for method in ("adaptive_groups:delay=true,tolerance=10", *FEW_BITS)
-        for name in OPTIMIZERS
-    ),
-    *(("adaptive_groups", "adam", compression) for compression in ("bf16", "fp16")),
+    *((LATE, name, compression) for name in OPTIMIZERS for compression in ("none", "int4")),
+    *((GOSSIP_ON_GRAPH, "adam", compression) for compression in ("none", "bf16", "fp16")),
     *((f"{DILOCO},compression={compression}", "sgd", "auto") for compression in ("none", "bf16", "int4")),
     *((method, "sgd", "auto") for method in OTHERS),
     ("dpsgd", "sgd", "bf16"),
@@ -74,30 +69,25 @@ def test_a_value_that_no_replica_changes_stays_exactly_as_it_is(method, name, co
     )
     assert (x[:, is_trained].mean(0) - 1).abs().mean() < 0.5
     assert math.isfinite(sim.stack.consensus_distance())
-    if sim.feedback:
-        assert sim.feedback.state.last_used > 50
-    if "bits" in method:
-        assert sim.feedback.averages.restarts == 1
-        assert sim.feedback.is_delayed
+    if sim.gain_loop:
+        assert sim.gain_loop.state.last_used > 50
+    if method == LATE:
+        assert sim.feedback.summary()["delayed_part"] > 0.1
 
 
-@pytest.mark.sampled(3)
-@pytest.mark.parametrize("method", FEW_BITS)
 @pytest.mark.parametrize("write", ["pruning of small values", "pruning", "-1e4", "-inf"])
-def test_a_value_that_all_replicas_have_written_stays_too(method, write):
-    sim = Simulator(
-        Vector(torch.zeros(LENGTH)), REPLICAS, partial(torch.optim.SGD, lr=0.05), masked_error, algorithm=method
-    )
+def test_a_value_that_all_replicas_have_written_stays_too(write):
+    sgd = partial(torch.optim.SGD, lr=0.05)
+    sim = Simulator(Vector(torch.zeros(LENGTH)), REPLICAS, sgd, masked_error, algorithm=LATE)
     is_trained = torch.arange(LENGTH) % 100 != 37
-    # These are so small that setting them to zero is no jump.
     scales = torch.where(is_trained, 1.0, 0.01) if "small" in write else 1.0
-    x = train(sim, range(40), scales, torch.tensor([True] * LENGTH))
+    x = train(sim, range(59), scales, torch.tensor([True] * LENGTH))
+    assert sim.feedback.is_delayed
     value = 0.0 if "pruning" in write else float(write)
     x[:, ~is_trained] = value
-    for step in range(40, 65):
+    for step in range(59, 85):
         train(sim, [step], scales, is_trained)
         assert (x[:, ~is_trained] == value).all()
-    assert not sim.feedback.averages.is_exact
     assert (x[:, is_trained].mean(0) - 1).abs().mean() < 0.3
 
 
@@ -109,35 +99,6 @@ def beside(neighbors, method, optimizer, steps):
     return sim, is_small
 
 
-@pytest.mark.parametrize("bits", [2, 4, 8])
-def test_the_error_of_few_bit_averages_does_not_grow_with_the_neighbors(bits):
-    errors = []
-    for neighbors in (1, 1e4, 1e8):
-        sim, is_small = beside(neighbors, f"adaptive_groups:bits={bits}", partial(torch.optim.SGD, lr=0.05), 200)
-        errors.append(sim.stack.parameters["x"][:, is_small].std(0).mean())
-    assert max(errors) < 3 * errors[0]
-
-
-@pytest.mark.parametrize("bits", [1, 2, 5])
-def test_a_parameter_trains_the_same_beside_one_of_any_size(bits):
-    class Pair(Vector):
-        def forward(self):
-            return torch.cat([self.x, self.last])
-
-    results = []
-    for neighbors in (1, 100, 1e3, 1e6):
-        model = Pair(torch.zeros(LENGTH - 1))
-        model.last = nn.Parameter(torch.zeros(1))
-        sim = Simulator(model, REPLICAS, OPTIMIZERS["sgd"], masked_error, algorithm=f"adaptive_groups:bits={bits}")
-        for step in range(30):
-            targets = 1 + torch.randn(REPLICAS, LENGTH, generator=torch.Generator().manual_seed(step))
-            targets[:, :-1] *= neighbors
-            sim.step((targets, torch.ones_like(targets, dtype=torch.bool)))
-        results.append(sim.stack.parameters["last"])
-    assert all(torch.equal(result, results[0]) for result in results)
-    assert results[0].mean().item() == pytest.approx(1, abs=0.4)
-
-
 @pytest.mark.parametrize("neighbors", [1, 1e3, 1e6, 1e12])
 def test_the_error_of_four_bit_diloco_does_not_grow_with_the_neighbors(neighbors):
     exact, is_small = beside(neighbors, DILOCO, OPTIMIZERS["sgd"], 15)
@@ -145,7 +106,7 @@ def test_the_error_of_four_bit_diloco_does_not_grow_with_the_neighbors(neighbors
     assert (sim.stack.parameters["x"] - exact.stack.parameters["x"])[:, is_small].abs().mean() < 0.05
 
 
-@pytest.mark.parametrize("method", ["adaptive_groups", GOSSIP, "dpsgd:gain=true"])
+@pytest.mark.parametrize("method", [GOSSIP_ON_GRAPH, "dpsgd:gain=true"])
 @pytest.mark.parametrize("neighbors", [1, 30, 1e3, 1e8])
 def test_second_moments_do_not_grow_with_the_neighbors(method, neighbors):
     sim, is_small = beside(neighbors, method, partial(torch.optim.Adam, lr=1e-6), 60)
@@ -160,7 +121,7 @@ def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(cas
     scales = torch.ones(64)
     scales[:3] = torch.tensor([1e4, 1e3, 30.0] if case == "three scales" else [1e4, 1.0, 1.0])
     optimizer = partial(torch.optim.Adam, lr=1e-6)
-    sim = Simulator(Vector(torch.zeros(64)), REPLICAS, optimizer, lambda model, gradient: (model() * gradient).sum())
+    sim = Simulator(Vector(torch.zeros(64)), REPLICAS, optimizer, lambda f, g: (f() * g).sum(), graph="complete")
     generator = torch.Generator().manual_seed(0)
     expected = 0
     for step in range(100):
@@ -177,11 +138,3 @@ def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(cas
     assert ratios.min() > 1 / 4 and ratios.max() < 4
     # The floors add a little.
     assert 0.9 < ratios.median() < 1.25
-
-
-@pytest.mark.parametrize("interval", [1, 4, 8])
-def test_the_ranks_compare_every_part_of_a_long_anchor(interval):
-    anchor = torch.zeros((1 << 20) + 5)
-    for step in range(0, 64 * interval, interval):
-        checked_part(anchor, step).fill_(1)
-    assert anchor.all()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from functools import partial
 from itertools import compress, repeat
 from operator import methodcaller
@@ -21,15 +21,13 @@ from hvd_gossip.utils import accelerator
 
 __all__ = ["LocalUpdate", "correction_factors"]
 
-MIN_OWN_GROUP_LENGTH = 1 << 16
-"""On a CPU, a parameter group of its own costs a tensor of this size less than a copy for its gain."""
 MIN_RATE_PART = 0.1
 """Corrections are divided by at least this part of the highest learning rate so far. Otherwise a rate near zero would
 inflate the momentum, and a warm restart would throw the replicas apart."""
 
 
 class LocalUpdate:
-    """Changes what one optimizer does to its parameters. The gain and the correction share one copy of them."""
+    """Changes what one optimizer does to its parameters."""
 
     def __init__(self) -> None:
         self._copies: dict[int, Tensor] = {}
@@ -85,10 +83,9 @@ class LocalUpdate:
         """Before the optimizer's step, remember the parameters whose update will be scaled."""
         optimizer = trained.optimizer
         factors = np.where(stepping, self._gains_of(trained, gains, steps_ahead=1), 1.0)
-        is_large = find_large(trained)
         # A step takes one kernel call for each factor of weight decay.
         self._scaled = {}
-        for index, group in enumerate(list(optimizer.param_groups)):
+        for index, group in enumerate(optimizer.param_groups):
             members = stepping & (trained.groups == index)
             if True not in members.tolist():
                 continue
@@ -101,9 +98,6 @@ class LocalUpdate:
             if decay is None and optimizer_kinds.has_decoupled_decay(optimizer, group):
                 # The optimizer chooses its own learning rate, so its decay cannot be told from the rest of the update.
                 self._change_options(group, {"weight_decay": group["weight_decay"] / float(factors[members].mean())})
-            if is_large is not None and True in (large := members & is_large & (factors != 1)):
-                self._regroup(optimizer, group, trained.parameters.select(large), factors[large].tolist())
-                factors[large] = 1
             key = 1.0 if decay is None else decay
             self._scaled[key] = np.where(members, factors, self._scaled.get(key, 1.0))
         self._copy(trained, factors != 1)
@@ -121,54 +115,32 @@ class LocalUpdate:
 
     def _lengthen_steps(self, optimizer: torch.optim.Optimizer, group: Any, factor: float) -> None:
         """Raise the learning rate of a group until `restore_options`, without changing its weight decay."""
+        changes = {"lr": group["lr"] * factor}
+        if optimizer_kinds.has_decoupled_decay(optimizer, group):
+            changes["weight_decay"] = group["weight_decay"] / factor
         # The groups of a sharded optimizer are views.
-        options = group.maps[-1] if isinstance(group, ChainMap) else group
-        self._change_options(options, longer_steps(optimizer, group, factor))
+        self._change_options(group.maps[-1] if isinstance(group, ChainMap) else group, changes)
 
     def _change_options(self, options: MutableMapping[str, Any], changes: Mapping[str, Any]) -> None:
         self._options.append((options, {name: options[name] for name in changes}))
         options.update(changes)
 
-    def _regroup(
-        self, optimizer: torch.optim.Optimizer, group: dict[str, Any], parameters: list[Tensor], gains: list[float]
-    ) -> None:
-        """Give each of these parameters its gain as the learning rate of its own group, until `restore_options`."""
-        large = {
-            id(parameter): {**group, "params": [], **longer_steps(optimizer, group, gain)}
-            for parameter, gain in zip(parameters, gains, strict=True)
-        }
-        rest: dict[str, Any] = {"params": []}
-        members = group["params"]
-        for parameter, own in zip(members, map(large.get, map(id, members), repeat(rest)), strict=True):
-            own["params"] += [parameter]
-        self._change_options(group, rest)
-        self._change_options(vars(optimizer), {"param_groups": [*optimizer.param_groups, *large.values()]})
-
     def restore_options(self) -> None:
-        """Give the optimizer its own groups and learning rates back."""
+        """Give the optimizer its own hyperparameters back."""
         while self._options:
             options, originals = self._options.pop()
             options.update(originals)
 
-    def apply_gain(self, trained: Trained) -> Mask:
-        """After the optimizer's step, scale the updates, and return which parameters have a current copy."""
+    def apply_gain(self, trained: Trained) -> None:
+        """After the optimizer's step, scale the updates."""
         self.restore_options()
         scaled = self._scaled
         self._scaled = {}
-        is_copied = np.zeros(trained.positions.shape, bool)
         for decay, gains in scaled.items():
             scale_updates(trained.parameters, self._copy_list, gains, decay)
-            is_copied |= gains != 1
-        return is_copied
 
     def prepare_correction(
-        self,
-        trained: Trained,
-        stepping: Mask,
-        gains: Sequence[float],
-        factors: Sequence[float],
-        adopt: Callable[[Corrections], np.ndarray] | None = None,
-        is_copied: Mask | None = None,
+        self, trained: Trained, stepping: Mask, gains: Sequence[float], factors: Sequence[float]
     ) -> None:
         """Remember the parameters before their average.
 
@@ -177,8 +149,6 @@ class LocalUpdate:
             stepping: Which of them it has updated. The momentum of others would grow without decaying.
             gains: The gains by position.
             factors: For each parameter group, the share of the average that is fed back, over the learning rate.
-            adopt: `Averages.adopt`. The corrections that it takes need no copy.
-            is_copied: What `apply_gain` has just returned.
         """
         self._corrections = None
         shares = np.array(factors, float)[trained.groups]
@@ -190,11 +160,9 @@ class LocalUpdate:
         step_per_momentum = partial(optimizer_kinds.step_per_momentum, trained.optimizer)
         scales = trained.by_step(step_per_momentum, self.steps_of(trained, states)) * self._gains_of(trained, gains)
         own = np.divide(shares, scales, out=np.zeros(len(trained)), where=where & has_state & (scales != 0))
-        if adopt:
-            own = adopt(Corrections(trained.parameters, trained.parameters, momenta, squares, own))
         is_due = own != 0
         if True in is_due.tolist():
-            self._copy(trained, is_due if is_copied is None else is_due & ~is_copied)
+            self._copy(trained, is_due)
             self._corrections = Corrections(trained.parameters, self._copy_list, momenta, squares, own)
 
     def correct_momentum(self, arrived: Collection[int] | None = None) -> None:
@@ -210,18 +178,6 @@ class LocalUpdate:
                 self._corrections = corrections._replace(factors=left)
             corrections = corrections._replace(factors=np.where(is_due, corrections.factors, 0.0))
         correct_momenta(corrections)
-
-
-def find_large(trained: Trained) -> Mask | None:
-    """Return which parameters can take their gain as the learning rate of their own group, or None if none can."""
-    forms = trained.parameters.forms
-    if forms.max_length < MIN_OWN_GROUP_LENGTH or trained.rows > 1 or not can_regroup(trained.optimizer):
-        return None
-    is_large = forms.lengths >= MIN_OWN_GROUP_LENGTH * (1 + forms.is_complex)
-    for index, is_of_kind in forms.by_kind:
-        if accelerator.is_on_device(trained.parameters.tensors[index]):
-            is_large &= ~is_of_kind
-    return is_large
 
 
 def momenta_of(trained: Trained, states: Sequence[Mapping[str, Any]]) -> tuple[TensorList, TensorList, Mask]:
@@ -250,21 +206,6 @@ def correction_factors(optimizer: torch.optim.Optimizer, share: float, peak_rate
     peak_rates[:] = map(max, rates, peaks)
     divisors = (max(rate, MIN_RATE_PART * peak) for rate, peak in zip(rates, peaks, strict=False))
     return [share / divisor if divisor else 0.0 for divisor in divisors]
-
-
-def longer_steps(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], factor: float) -> dict[str, Any]:
-    """Return the options with which a group takes longer steps, but keeps its weight decay."""
-    changes = {"lr": group["lr"] * factor}
-    if optimizer_kinds.has_decoupled_decay(optimizer, group):
-        changes["weight_decay"] = group["weight_decay"] / factor
-    return changes
-
-
-def can_regroup(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether the step is PyTorch's own, is proportional to the learning rate, and reads plain groups."""
-    if "param_groups" not in vars(optimizer) or isinstance(optimizer, torch.optim.Adafactor):
-        return False
-    return optimizer_kinds.has_second_moments(optimizer)
 
 
 def needs_longer_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> bool:

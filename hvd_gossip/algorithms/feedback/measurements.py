@@ -19,7 +19,6 @@ from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
-from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -33,24 +32,18 @@ class Measurement(NamedTuple):
 
     Attributes:
         step: in which it was taken.
-        level: the controller's rung in that step.
         lengths: of the sampled tensors.
         positions: of the same tensors.
         epsilons: what the optimizer adds to the size of each one's gradient; empty if it needs no gain.
         by_update: whether each one's update has a fixed length, so that the gain follows from the updates.
-        run: the number of delayed averages that preceded that step.
-        reports_jumps: whether the last value is the report of the averages.
         has_momenta: whether Adam's momenta were sampled too.
     """
 
     step: int
-    level: int
     lengths: tuple[int, ...]
     positions: list[int]
     epsilons: list[float]
     by_update: list[bool]
-    run: int = 0
-    reports_jumps: bool = False
     has_momenta: bool = False
 
 
@@ -96,7 +89,6 @@ class Measurements:
         self.is_asynchronous = is_asynchronous
         self.pending: deque[tuple[Measurement, PendingMean]] = deque()
         self._samples: dict[int, Tensor] = {}
-        self._before_average: dict[int, Tensor] = {}
         self._sampling: Sampling | None = None
         self._measurement: Measurement | None = None
         self.restart(means)
@@ -124,10 +116,6 @@ class Measurements:
         """Return the samples of whole replicas; a rank that holds a shard has taken only a part of them."""
         return samples
 
-    def before_average(self, block: int, trained: Trained, step: int) -> None:
-        """Sample the parameters at which the gradient was computed, before a delayed average moves them."""
-        self._before_average[block] = self._choose_sample(trained, trained.whole_lengths(), step)(trained.parameters)
-
     def before_update(
         self, measurement: Measurement, trained: Trained, gradients: TensorList, momenta: Momenta | None = None
     ) -> None:
@@ -148,10 +136,6 @@ class Measurements:
         self._measurement, take, parameters, gradients, before, momenta = self._sampling
         self._sampling = None
         updated = take(parameters.current())
-        if (x := self._before_average.pop(block, None)) is not None:
-            # The excess loss belongs to the point of the gradient, and the average is no part of the update.
-            updated += subtract(x, before)
-            before = x
         self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated, *momenta]))
 
     def complete(self, blocks: int) -> Measurement | None:

@@ -20,7 +20,6 @@ __all__ = [
     "has_decoupled_decay",
     "has_momentum",
     "has_second_moments",
-    "has_tested_rule",
     "is_decoupled",
     "is_linear",
     "may_delay_second_moments",
@@ -31,40 +30,33 @@ __all__ = [
     "second_moment_names",
     "second_moment_weight",
     "step_per_momentum",
+    "steps_once",
 ]
 
-
-def classes(*names: str) -> tuple[type, ...]:
-    """Return those of the named optimizers that this version of PyTorch has."""
-    return tuple(getattr(optim, name) for name in names if hasattr(optim, name))
-
-
-ADAM = classes("Adam", "AdamW", "NAdam", "RAdam")
-MUON = classes("Muon")
-NORMALIZING = (*ADAM, *MUON, *classes("Adadelta", "Adamax", "SparseAdam", "RMSprop", "Adagrad", "Adafactor"))
-"""Their updates stay the same when all gradients are multiplied by a constant."""
-LINEAR = classes("SGD", "ASGD")
+ADAM = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam)
+LINEAR = (optim.SGD, optim.ASGD)
 """The mean of their local updates is the update for the mean gradient."""
 WITH_MOMENTUM = (*ADAM, optim.SGD, optim.RMSprop)
 """Their momentum can be corrected."""
 WITH_SECOND_MOMENTS = (*ADAM, optim.RMSprop, optim.Adagrad, optim.Adafactor)
 """They divide by the root of a weighted sum of squared gradients."""
+NORMALIZING = (*WITH_SECOND_MOMENTS, optim.Muon, optim.Adadelta, optim.Adamax, optim.SparseAdam)
+"""Their updates stay the same when all gradients are multiplied by a constant."""
 MIN_DELAYED_BETA = 0.8
 """With this much momentum, the step before a delayed second moment arrives is a small part of a gradient's effect."""
-ALWAYS_DECOUPLED = (*MUON, *classes("AdamW", "Adafactor"))
+ALWAYS_DECOUPLED = (optim.Muon, optim.AdamW, optim.Adafactor)
 
 
-def has_tested_rule(optimizer: optim.Optimizer) -> bool:
-    """Return whether the default knows how to gossip with an optimizer, or `normalizes_gradients` tells it."""
+def steps_once(optimizer: optim.Optimizer) -> bool:
+    """Return whether an optimizer is known to need one gradient per step, or has declared `normalizes_gradients`."""
     if hasattr(optimizer, "normalizes_gradients"):
         return True
     # The wrappers of these frameworks override `step`, but leave the update to the optimizer inside.
     packages = {kind.__module__.partition(".")[0] for kind in type(optimizer).__mro__}
     inner = getattr(optimizer, "optimizer", None)
     if packages & {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"} and inner is not None:
-        return has_tested_rule(inner)
-    # The denominators of Adadelta, Adamax and SparseAdam cannot be shared, so rare gradients would move too little.
-    return isinstance(optimizer, WITH_SECOND_MOMENTS + MUON + LINEAR) and not has_custom_step(optimizer)
+        return steps_once(inner)
+    return not (has_custom_step(optimizer) or isinstance(optimizer, optim.LBFGS))
 
 
 def normalizes(optimizer: optim.Optimizer) -> bool:
@@ -88,7 +80,7 @@ def orthogonalizes(optimizer: optim.Optimizer, parameters: Sequence[Tensor]) -> 
     """Return whether the update of each parameter has a fixed length, as with Muon. Other optimizers can say so."""
     if hasattr(optimizer, "orthogonalizes"):
         return list(map(bool, map(optimizer.orthogonalizes, parameters)))
-    is_muon = isinstance(optimizer, MUON)
+    is_muon = isinstance(optimizer, optim.Muon)
     return [is_muon and parameter.ndim == 2 for parameter in parameters]
 
 

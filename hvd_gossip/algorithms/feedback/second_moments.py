@@ -29,7 +29,7 @@ from hvd_gossip.algorithms.feedback.trained import Block, Trained
 from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import SQUARE_BYTES, Floor, Gradients, PackedSquares, Replacements
 from hvd_gossip.migrations.few_bits import upgrade_squares
-from hvd_gossip.mixing.base import Mixer
+from hvd_gossip.mixing.base import IdentityMixer, Mixer
 from hvd_gossip.mixing.kernels.segments import count_blocks
 from hvd_gossip.mixing.kernels.tensor_lists import (
     CACHE_SIZE,
@@ -42,17 +42,20 @@ from hvd_gossip.mixing.kernels.tensor_lists import (
     real,
     same_kind,
 )
+from hvd_gossip.mixing.packed_means import Place
+from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Work
 
-__all__ = ["Floors", "SecondMoments", "real"]
+__all__ = ["Floors", "SecondMoments", "real", "remove_gains"]
 
 KEPT_PART = 0.25
 """The mean square is at least 1/n of the own square, so a second moment is never less than that, however the mean is
 rounded. While the mean is delayed, it is never less than this part of that. This bounds the steps if it is lost."""
 MIN_KEPT_IN_16_BITS = 2.0**-6
 """Of the own square, so that rounding errors make no second moment negative."""
-MAX_FLOOR = 16
-"""With a larger factor, the noise in a replica's own momentum would reach the size of its gradient."""
+SECOND_MOMENTS = {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "variance", "row_var", "col_var"}
+MAX_FLOOR = 8
+"""Floors assume that averaging has made a momentum as free of noise as the mean of at most this many replicas."""
 
 
 class Delayed(NamedTuple):
@@ -89,10 +92,9 @@ class Floors:
         limit: undoes the bias of a second moment. A larger squared momentum is due to an average, not to gradients.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, gains: Sequence[float], steps: int, averaged: float) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, gains: Sequence[float], steps: int, replicas: int) -> None:
         self._gains = gains
-        # The momentum is free of noise only as far as it has been averaged.
-        self._max_factor = min(averaged, MAX_FLOOR)
+        self._max_factor = min(replicas, MAX_FLOOR)
         betas = [group["betas"] for group in optimizer.param_groups]
         steps = max(1, steps)
         # Without Adam's bias correction, the floor would miss the first steps, whose gradients have the least noise.
@@ -100,20 +102,13 @@ class Floors:
         self.limit = self._bias / (1 - max(float(second) for _, second in betas) ** steps)
 
     @classmethod
-    def build(cls, trained: Trained, gains: Sequence[float], steps: int, averaged: float) -> Floors | None:
-        """Return the floors after some steps, or None if the optimizer has none.
-
-        Args:
-            trained: the parameters of an optimizer.
-            gains: by position.
-            steps: the number of steps so far.
-            averaged: the number of replicas whose momenta an average mixes, per step.
-        """
+    def build(cls, trained: Trained, gains: Sequence[float], steps: int, replicas: int) -> Floors | None:
+        """Return the floors after some steps, given the gains by position, or None if the optimizer has none."""
         # In bfloat16, the momentum also collects what is rounded away from the weights, in proportion to the root of
         # the second moment. A floor would let both grow without limit.
         is_narrow = trained.parameters.forms.has_bfloat16
         has_momentum = optimizer_kinds.may_delay_second_moments(trained.optimizer)
-        return cls(trained.optimizer, gains, steps, averaged) if has_momentum and not is_narrow else None
+        return cls(trained.optimizer, gains, steps, replicas) if has_momentum and not is_narrow else None
 
     def of(self, trained: Trained) -> tuple[TensorList, TensorList, np.ndarray] | None:
         """Return the momenta, the second moments and the factors of `Gradients`, or None if no tensor has a floor."""
@@ -146,29 +141,20 @@ class SecondMoments:
         self._replaced: list[Share] = []
         self._later: dict[int, Share] = {}
 
-    def share(
-        self,
-        blocks: Sequence[Trained],
-        mixer: Mixer,
-        floors: Floors | None,
-        nodes: tuple[int, ...],
-        delays: bool,
-        skips: bool,
-    ) -> None:
+    def share(self, blocks: Sequence[Trained], mixer: Mixer, floors: Floors | None, delays: bool, skips: bool) -> None:
         """Before the optimizers' steps, average the squared gradients and put the mean in place of the own squares.
 
         Args:
             blocks: the parameters of each optimizer, which are the same on all replicas.
             mixer: takes the mean.
             floors: the least squares to send, or None.
-            nodes: the node of each replica, or nothing if each replica counts as a node.
             delays: whether to leave the mean to `start_delayed` and `take_delayed`, if the optimizer allows it.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         values = [values_to_square(trained, skips) for trained in blocks]
         mean: Tensor | None = None
         self.has_floors = floors is not None
-        own = pack(blocks, values, floors, nodes)
+        own = pack(blocks, values, floors)
         if delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer):
             self.delayed = Delayed(blocks[0].positions.tolist(), own.vectors[0])
         else:
@@ -232,18 +218,14 @@ class SecondMoments:
         self._replaced = []
         self._later = {}
 
-    def start_delayed(self, mixer: Mixer, nodes: tuple[int, ...]) -> None:
+    def start_delayed(self, mixer: Mixer) -> None:
         """Start the mean that this step leaves to the next one, if there is one."""
         if delayed := self.delayed:
-            work = mixer.start_packed(PackedSquares(delayed.own, nodes), in_background=True)
+            work = mixer.start_packed(PackedSquares(delayed.own), in_background=True)
             self.delayed = delayed._replace(work=work)
 
     def take_delayed(
-        self,
-        optimizers: Sequence[Block],
-        mixer: Mixer,
-        nodes: tuple[int, ...],
-        lists: dict[int, dict[str, TensorList]] | None = None,
+        self, optimizers: Sequence[Block], mixer: Mixer, lists: dict[int, dict[str, TensorList]] | None = None
     ) -> None:
         """Add the mean square that the last step has left to this one. `lists` has those of `Trained`, by optimizer."""
         assert self.delayed
@@ -255,7 +237,7 @@ class SecondMoments:
             # A checkpoint may have been saved for another shard.
             return
         own = own.to(blocks[0].parameters.tensors[0].device)
-        (mean,) = (work or mixer.start_packed(PackedSquares(own, nodes))).wait()
+        (mean,) = (work or mixer.start_packed(PackedSquares(own))).wait()
         for trained in blocks:
             self._replace(Share(trained, trained.parameters.forms.is_present, mean, None))
 
@@ -276,6 +258,34 @@ class SecondMoments:
             self.delayed = Delayed(delayed["positions"], pack_again(own) if own.is_floating_point() else own)
 
 
+@torch.no_grad()
+def remove_gains(optimizers: Sequence[Block], feedback: Mapping[str, Any]) -> None:
+    """Prepare the loaded states of replicas with a gain for steps with the mean gradient.
+
+    Their second moments are those of single replicas' gradients. Without the gain, these would make the steps too short
+    for as long as they are remembered.
+
+    Args:
+        optimizers: Have loaded the states.
+        feedback: The state of the feedback loop that was saved with them.
+    """
+    moments = SecondMoments(feedback["size"])
+    moments.load_state_dict(feedback.get("squares"))
+    if delayed := moments.delayed:
+        # The states are averaged next, so one replica's squares serve as well as their mean.
+        rows = torch.atleast_2d(delayed.own)
+        moments.delayed = delayed._replace(own=PackedSquares(rows).sum(rows, 1 / len(rows), Place(0, 0)))
+        moments.take_delayed(optimizers, IdentityMixer(1, Traffic()))
+    for optimizer, _ in optimizers:
+        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        for parameter, gain in zip(parameters, feedback["gains"]["values"], strict=False):
+            state = optimizer.state.get(parameter, {})
+            # Adadelta and centered RMSprop combine their second moment with another entry.
+            if state.keys().isdisjoint({"acc_delta", "grad_avg"}):
+                for name in state.keys() & SECOND_MOMENTS:
+                    state[name].div_(gain**2)
+
+
 def pack_again(squares: Tensor) -> Tensor:
     """Pack the squares that a checkpoint of an earlier format holds."""
     roots = torch.atleast_2d(squares.sqrt())
@@ -284,9 +294,7 @@ def pack_again(squares: Tensor) -> Tensor:
     return packed.squeeze(0)
 
 
-def pack(
-    blocks: Sequence[Trained], values: Sequence[TensorList], floors: Floors | None, nodes: tuple[int, ...]
-) -> PackedSquares:
+def pack(blocks: Sequence[Trained], values: Sequence[TensorList], floors: Floors | None) -> PackedSquares:
     """Return the packed squares, with one row for each replica if there are several."""
     rows = [trained.rows for trained in blocks]
     spans = blocks[0].spans
@@ -310,8 +318,8 @@ def pack(
         for gradients, where in sources:
             few_bits.pack_squares(gradients, where, limit, part)
 
-    squares = PackedSquares(packed.squeeze(0), nodes)
-    squares.pack_from([pack_blocks])
+    squares = PackedSquares(packed.squeeze(0))
+    squares.pack_from(pack_blocks)
     return squares
 
 

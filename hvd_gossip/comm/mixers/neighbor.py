@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import lru_cache, partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -23,7 +23,7 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import BatchBackend, connect_node, exchange_now, mean_by, mean_steps
+from hvd_gossip.comm.transport.batches import BatchBackend, exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
@@ -33,7 +33,6 @@ from hvd_gossip.comm.transport.messages import NeighborAverage, compressed_avera
 from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, is_sliced
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, copy_to
@@ -49,9 +48,6 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 __all__ = ["NeighborMixer"]
-
-Graphs = Callable[[int, int], Topology]
-"""Returns the graph of a round at a stage of training: the epoch of a schedule, or the level of a `GroupCycle`."""
 
 
 class Channel:
@@ -75,11 +71,11 @@ class Channel:
         self.current = self.routes.find(topology, self.direct) if has_slices else self.direct
         self.current.prepare(topology, row)
 
-    def connect(self, graphs: Graphs, round: int, stage: int) -> None:
+    def connect(self, schedule: Schedule, round: int, epoch: int) -> None:
         """Build the communicator of a later round."""
         # Errors are raised, and failures of ranks noticed, when that round comes.
         with contextlib.suppress(ValueError, RuntimeError):
-            topology = graphs(round, stage)
+            topology = schedule(round, epoch)
             self.routes.find(topology, self.direct).connect(topology)
 
 
@@ -154,7 +150,7 @@ class NeighborMixer(RankMixer):
         self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda topology: topology.row(world.rank))
         self._topology: Topology | None = None
         self._row: Row
-        self._next_round: tuple[Graphs, int, int]
+        self._next_round: tuple[Schedule, int, int]
         self._is_sliced = False
         self._has_blocks = False
         self._round = 0
@@ -174,8 +170,6 @@ class NeighborMixer(RankMixer):
         self._chosen = group, self.choice.is_direct
         self._average = NeighborAverage(self._chunk_bytes, self._compression, self.world.latency, self.choice.is_direct)
         self._pooled = self._pool()
-        if group and isinstance(self.schedule, GroupCycle):
-            connect_node(group, self.world.nodes())
         direct = direct_transport(self.graphs, self._average, group)
         self._vectors = Channel(direct, Routes(self.graphs, self._average, group))
         self._packed.use(group, self._chunk_bytes, self.choice.is_direct)
@@ -242,19 +236,13 @@ class NeighborMixer(RankMixer):
         return self.choice.pool(self.schedule, replica)
 
     def set_round(self, round: int, epoch: int) -> None:
-        self._begin_round(self._of_ranks, round, epoch)
-
-    def set_partition(self, round: int, level: int) -> None:
-        self._begin_round(cast("GroupCycle", self.schedule).partition, round, level)
-
-    def _begin_round(self, graphs: Graphs, round: int, stage: int) -> None:
         start = self.traffic.start()
         if self._connecting:
             self.wait_for_graph()
         self._round = round
-        self._next_round = graphs, round + 1, stage
+        self._next_round = self._of_ranks, round + 1, epoch
         self._rounds_begun += 1
-        topology, row = self._look_up(graphs, self._pooled(round), stage)
+        topology, row = self._look_up(self._pooled(round), epoch)
         # Schedules return the same object for the same graph, so nothing is prepared twice.
         if topology is not self._topology:
             self._topology = topology
@@ -263,10 +251,10 @@ class NeighborMixer(RankMixer):
             self._prepare(topology)
         self.traffic.stop(start)
 
-    def _look_up(self, graphs: Graphs, round: int, stage: int) -> tuple[Topology, Row]:
+    def _look_up(self, round: int, epoch: int) -> tuple[Topology, Row]:
         """Return the graph of a round, and this rank's row of it."""
         if type(self._of_ranks) is not ShuffledSchedule:
-            topology = graphs(round, stage)
+            topology = self._of_ranks(round, epoch)
             return topology, self._row_of(topology)
         if round not in self._drawn:
             self._drawn = self._of_ranks.rows_ahead(round, self.world.rank)
@@ -292,10 +280,6 @@ class NeighborMixer(RankMixer):
         # Building a communicator is collective, so all ranks must begin it at the same point of the step. With
         # overlap, they may start their other averages at different times, and only that of the parameters will do.
         is_common_point = is_bound or not self._overlap
-        graphs, *place = self._next_round
-        if isinstance(self.schedule, GroupCycle) and graphs(*place) is self._topology:
-            # The thread may be busy with an average, for which the next round would then have to wait.
-            return
         if self.schedule.period != 1 and is_common_point and self.thread:
             # This is chosen here, because `unbind` may replace it before the thread runs, on some ranks only.
             channel = self._parameters if is_bound else self._vectors
@@ -346,9 +330,6 @@ class NeighborMixer(RankMixer):
 
     def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
         self.world.check_in_use()
-        if packed.is_equal_on_node:
-            # Its first mean builds communicators too.
-            self.wait_for_graph()
         work = self._packed.start(packed, in_background)
         work.then(lambda _: self._count_packed(packed))
         return work
@@ -499,10 +480,7 @@ class NeighborMixer(RankMixer):
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None
-        ranks: Sequence[int] | None
-        if self._topology.is_allreduce:
-            ranks = None
-        elif isinstance(self._vectors.current, GroupTransport | CliqueTransport):
+        if isinstance(self._vectors.current, GroupTransport | CliqueTransport):
             ranks = self._vectors.current.peers
         else:
             ranks = sorted({*self._row.sources.tolist(), *self._row.destinations.tolist()})

@@ -73,10 +73,6 @@ class SurvivingMixer(DelegatingMixer, RankMixer):
         if not self.is_alone:
             self._mixer.set_round(round, epoch)
 
-    def set_partition(self, round: int, level: int) -> None:
-        if not self.is_alone:
-            super().set_partition(round, level)
-
     def mix(self, buffers: Buffers) -> None:
         self.exchange(self._mixer.mix, buffers)
 

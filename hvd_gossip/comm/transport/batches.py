@@ -31,7 +31,7 @@ from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import allgather_vector, reduce_scatter_vector
 
-__all__ = ["BatchBackend", "Enqueued", "connect_node", "exchange_now", "finish", "mean_by", "mean_steps"]
+__all__ = ["BatchBackend", "Enqueued", "exchange_now", "finish", "mean_by", "mean_steps"]
 
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""
@@ -83,14 +83,13 @@ class NodeRing:
             wait = self._start(lambda nccl: nccl.reduce_scatter([own], [split_at(vector, bounds)]), COLLECTIVE_KEY)
         wait()
 
-    def allgather(self, vector: Tensor, bounds: Sequence[int], follows_scatter: bool = True) -> None:
+    def allgather(self, vector: Tensor, bounds: Sequence[int]) -> None:
         """Replace the other slices by those of their owners."""
         own = vector[bounds[self._place] : bounds[self._place + 1]]
-        key = None if follows_scatter else COLLECTIVE_KEY
         if are_even(bounds):
-            wait = self._start(lambda nccl: allgather_vector(nccl, vector, own), key)
+            wait = self._start(lambda nccl: allgather_vector(nccl, vector, own), None)
         else:
-            wait = self._start(lambda nccl: nccl.allgather([split_at(vector, bounds)], [own]), key)
+            wait = self._start(lambda nccl: nccl.allgather([split_at(vector, bounds)], [own]), None)
         wait()
 
 
@@ -192,13 +191,6 @@ class BatchBackend(Backend):
                 pending.extend(islice(waits, 1))
 
         return arrivals()
-
-
-def connect_node(group: TorchGroup, nodes: Sequence[int]) -> None:
-    """Give the ranks of each node their `NodeRing`, if there are several nodes. All ranks call this together."""
-    if 1 < len(set(nodes)) < len(nodes):
-        ranks = tuple(rank for rank, node in enumerate(nodes) if node == nodes[group.rank])
-        BatchBackend(group).connect([Group(len(ranks), len(ranks), ranks.index(group.rank), (), (), ranks, True)])
 
 
 def messages(ranks: Sequence[int], slices: Slices) -> Messages:

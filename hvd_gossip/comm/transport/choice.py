@@ -14,7 +14,6 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import staging, torch_group
 from hvd_gossip.comm.transport.torch_group import BACKENDS, TorchGroup
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.utils import accelerator, spec_string
 from hvd_gossip.utils.logs import get_logger
@@ -188,9 +187,7 @@ class TransportChoice:
             schedule: round -> graph.
             replica: the row of this rank.
         """
-        # A cycle of partitions has no period only because each group size has its own.
-        repeats = schedule.period is not None or isinstance(schedule, GroupCycle)
-        if self.group is None or repeats or schedule.n <= MAX_PEERS + 1:
+        if self.group is None or schedule.period is not None or schedule.n <= MAX_PEERS + 1:
             return lambda round: round
         own = rounds_with_few_peers(schedule, replica)
         if (rounds := min(self._world.allgather(own))) == SCANNED_ROUNDS:

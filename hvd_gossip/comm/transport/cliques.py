@@ -12,24 +12,21 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
-from hvd_gossip.comm.transport.backend import Backend, BackendTransport, Ring
+from hvd_gossip.comm.transport.backend import Backend, BackendTransport
 from hvd_gossip.comm.transport.base import Position
 from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_average, slice_bounds
+from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_average
 from hvd_gossip.comm.transport.halos import Halo
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.cliques import Cliques
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 from hvd_gossip.graphs.topologies.lattices import Lattice, blocks_of
 from hvd_gossip.mixing.base import Buffers, assign
-from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
-from hvd_gossip.mixing.kernels.clique_average import BlockAverage, CliqueAverage, FloatFormat, MeanInPlace, WireFormat
+from hvd_gossip.mixing.dtypes import as_real
+from hvd_gossip.mixing.kernels.clique_average import BlockAverage, CliqueAverage, FloatFormat
 
 __all__ = ["CliqueTransport"]
-
-RING_PIECE_LENGTH = 3 << 26
-"""Bounds the memory in which 16-bit values are added up."""
 
 
 class BlockEdges(Partition):
@@ -155,26 +152,16 @@ class CliqueTransport(BackendTransport):
     def connect(self, topology: Topology) -> None:
         super().connect(self._membership_in(topology).edges)
 
-    def _format_for(self, buffer: Tensor, result: Tensor) -> WireFormat:
-        # A GPU saves the memory for the result. With MPI, a failed exchange has to leave each piece whole.
-        is_plain = self._format.returned_dtype(buffer.dtype) == buffer.dtype.to_real()
-        if self._backend.is_nccl and result is buffer and is_plain and self._format.weights:
-            return MeanInPlace(self._format.weights, self._format.place)
-        return self._format
-
     def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
         if self.layout:
             self._backend.use_blocks(self.layout, self._block)
         if not self._group.sources:
             assign(out, x)
             return enumerate(map(len, x))
-        ring = self._backend.ring_of(self._group._replace(is_node=True))
-        if ring and self._is_plain_mean(x, out):
-            return self._steps_in_node(ring, x)
         vectors = []
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             lengths = self._piece_lengths(peers, as_real(buffer))
-            vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths, self._backend.unit))
+            vectors.append(cut(self._format, index, buffer, result, lengths, self._backend.unit))
         runs: Iterable[Iterable[Piece]] = vectors if self._backend.is_mpi else [chain(*vectors)]
         if self._blocks and self._backend.is_nccl:
             # A GPU computes a piece much faster than it sends one, so a pipeline would only take memory.
@@ -191,22 +178,3 @@ class CliqueTransport(BackendTransport):
             length = backend.lattice_piece_length(set(self._blocks.sizes.tolist()), vector, itemsize)
             backend.pace(length * itemsize, 3 * len(vector) // length)
             yield from repeat(length)
-
-    def _is_plain_mean(self, x: Buffers, out: Buffers) -> bool:
-        """Return whether the members have equal weights, and average uncompressed values in place."""
-        if len(set(self._format.weights or ())) != 1:
-            return False
-        return all(isinstance(self._format_for(*pair), MeanInPlace) for pair in zip(x, out, strict=True))
-
-    def _steps_in_node(self, ring: Ring, buffers: Buffers) -> Iterator[Position]:
-        group = self._group
-        for index, buffer in enumerate(buffers):
-            for values in as_real(buffer).split(RING_PIECE_LENGTH):
-                bounds = slice_bounds(len(values), self._backend.unit, group.size, group.size)
-                owned = slice(bounds[group.place], bounds[group.place + 1])
-                sums = values.to(accumulation_dtype(values.dtype))
-                ring.reduce_scatter(sums, bounds)
-                torch.div(sums[owned], group.size, out=values[owned])
-                ring.allgather(values, bounds)
-                self._backend.messages += 2 * (group.size - 1)
-            yield index, len(buffer)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["CACHED_GRAPHS", "DistGraphs", "edge_balance", "raise_edge", "sending_order"]
 
 CACHED_GRAPHS = 32
-"""Graphs whose communicators and rows are kept: enough for the partitions of all group sizes of a `GroupCycle`."""
+"""The number of graphs whose communicators and rows are kept."""
 MAX_DIRECT_BYTES = 32 << 20
 """Larger vectors take so long that a new communicator for each round does not count."""
 

@@ -19,7 +19,6 @@ from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
@@ -83,7 +82,7 @@ class MessageTransport(BackendTransport):
 
     def keeps_cliques(self, topology: Topology) -> bool:
         cliques = topology.cliques
-        if self._nodes is None or cliques is None or isinstance(topology, Partition):
+        if self._nodes is None or cliques is None:
             return False
         firsts = cliques.order[cliques.starts[cliques.labels]]
         return np.array_equal(self._nodes, self._nodes[firsts])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import count
 from typing import NamedTuple
 
 import numpy as np
@@ -11,24 +10,24 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hvd_gossip.comm.transport.backend import Backend, Ring
+from hvd_gossip.comm.transport.backend import Backend
 from hvd_gossip.comm.transport.base import EAGER_BYTES, Steps
 from hvd_gossip.comm.transport.batches import finish
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, Piece, group_average, slice_bounds
+from hvd_gossip.comm.transport.group_average import Group, Piece, group_average
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 from hvd_gossip.mixing.packed_means import Packed, Place, Stage, stages
 from hvd_gossip.utils import accelerator
 
-__all__ = ["PackedTransport"]
+__all__ = ["ALIGNED_BLOCKS", "PackedTransport", "find_teams"]
 
 TAG = 1
 """Keeps these messages apart from those of other averages, which may run in a second thread."""
-SLICE_BLOCK_BYTES = 34
-"""Slices have as many blocks as fit their size with about 4 bits. Their leftovers then fit any number of bits."""
+ALIGNED_BLOCKS = 16
+"""So many packed blocks fill a multiple of 16 bytes. NCCL copies other messages byte by byte."""
 LONG_SLICE_BYTES = 900_000
 """Over TCP, where MPI sends short chunks. Python's time per piece then hardly counts."""
 
@@ -40,13 +39,13 @@ class Team(NamedTuple):
         group: their places.
         peers: the way to them.
         ranks: the other members.
-        weights: of the members, or None if their vectors are equal.
+        factor: of their sum.
     """
 
     group: Group
     peers: Neighbors
     ranks: Sequence[int]
-    weights: Sequence[float] | None
+    factor: float
 
 
 def find_teams(
@@ -61,7 +60,7 @@ def find_teams(
     teams = []
     # Each list has the ranks that hold one slice of all inputs of the stage.
     holders = [list(range(size))]
-    for depth, (groups, weights) in enumerate(plan):
+    for depth, (groups, factor) in enumerate(plan):
         owners = min(map(len, groups))
         labels = np.arange(size)
         own = None
@@ -70,19 +69,19 @@ def find_teams(
                 members = [ranks[member] for member in group]
                 labels[members] = members[0]
                 if rank in members:
-                    own = members, weights and [weights[member] for member in group]
+                    own = members
         graph = None
         if graphs and has_graphs:
-            graph = graphs[Partition(f"stage {depth} of a few-bit average", np.unique(labels, return_inverse=True)[1])]
+            graph = graphs[Partition(f"stage {depth} of a packed mean", np.unique(labels, return_inverse=True)[1])]
         if own:
-            members, own_weights = own
+            members = own
             sources = sorted(set(members) - {rank})
             destinations = sending_order(sources, rank)
             places = [list(map(members.index, others)) for others in (sources, destinations)]
             peers = Edges(comm, sources, destinations, TAG) if graph is None else graph
             is_node = begins_in_node and depth == 0
             own_group = Group(len(members), owners, members.index(rank), places[0], places[1], tuple(members), is_node)
-            teams.append(Team(own_group, peers, sources, own_weights))
+            teams.append(Team(own_group, peers, sources, factor))
         holders = [[ranks[group[place]] for group in groups] for ranks in holders for place in range(owners)]
     return teams
 
@@ -106,7 +105,7 @@ class StageMean(WireFormat):
     def encode(self, values: Tensor) -> Tensor:
         """Return the bytes where the backend can read them, with the same number of blocks for each owner."""
         self._packed.fill(values)
-        unit = self._team.group.owners * unit_blocks(self._backend, self._packed) * self._packed.block_bytes
+        unit = self._team.group.owners * unit_blocks(self._backend) * self._packed.block_bytes
         values = values.cpu() if self._backend.needs_staging else values
         padding = -values.shape[0] % unit
         return F.pad(values, (0, padding)) if padding else values
@@ -116,11 +115,8 @@ class StageMean(WireFormat):
             return own
         earlier_blocks = self._team.group.place * own.shape[0] // self._packed.block_bytes
         place = self._place._replace(first_block=self._place.first_block + earlier_blocks)
-        if self._team.weights is None:
-            total = own.clone()
-        else:
-            parts[self._team.group.place] = own
-            total = self._packed.sum(parts, self._team.weights, place)
+        parts[self._team.group.place] = own
+        total = self._packed.sum(parts, self._team.factor, place)
         if self._later_teams:
             finish(stage_steps(self._backend, self._later_teams, self._packed, [total], [total], [place]))
         return total
@@ -134,23 +130,22 @@ class StageMean(WireFormat):
             out.copy_(result[: out.shape[0]])
 
 
-def unit_blocks(backend: Backend, packed: Packed) -> int:
-    return packed.aligned_blocks if backend.is_nccl else 1
+def unit_blocks(backend: Backend) -> int:
+    return ALIGNED_BLOCKS if backend.is_nccl else 1
 
 
 def cut_pieces(
     backend: Backend, teams: Sequence[Team], packed: Packed, x: Buffers, out: Buffers, places: Sequence[Place]
 ) -> Iterator[Piece]:
-    """Yield the pieces of vectors with these places. The key of each piece has one more number."""
-    is_long = packed.allows_long_slices and backend.is_mpi and backend.chunk_bytes == EAGER_BYTES
+    """Yield the pieces of vectors with these places."""
+    is_long = backend.is_mpi and backend.chunk_bytes == EAGER_BYTES
     slice_bytes = LONG_SLICE_BYTES if is_long else backend.chunk_bytes
-    unit = unit_blocks(backend, packed)
-    blocks = teams[0].group.owners * max(1, slice_bytes // SLICE_BLOCK_BYTES // unit) * unit
-    numbers = count()
-    for vector, result, (index, first_block, key) in zip(x, out, places, strict=True):
+    unit = unit_blocks(backend)
+    blocks = teams[0].group.owners * max(1, slice_bytes // packed.block_bytes // unit) * unit
+    for vector, result, (index, first_block) in zip(x, out, places, strict=True):
         for begin in range(0, vector.shape[0] // packed.block_bytes, blocks):
             at = slice(begin * packed.block_bytes, (begin + blocks) * packed.block_bytes)
-            place = Place(index, first_block + begin, (*key, next(numbers)))
+            place = Place(index, first_block + begin)
             yield Piece(StageMean(backend, teams, packed, place), vector[at], result[at], (0, 0))
 
 
@@ -166,41 +161,9 @@ def stage_steps(
     """Write the sums over the ranks from one stage on. `out` may be x."""
     pieces = cut_pieces(backend, teams, packed, x, out, places)
     team = teams[0]
-    if ring := backend.ring_of(team.group):
-        for piece in pieces:
-            average_in_node(ring, team, piece)
-            yield 0, 0
-    elif team.group.size > 1:
-        for _ in group_average(backend, team.peers, team.group, [pieces], starts_all):
-            yield 0, 0
-    else:
-        # This node has a single rank, but others have more.
-        for piece in pieces:
-            own = piece.wire_format.encode(piece.values)
-            total = piece.wire_format.reduce(own, torch.empty_like(own[None]), torch.uint8)
-            piece.wire_format.apply(piece.out, own, total)
+    for _ in group_average(backend, team.peers, team.group, [pieces], starts_all):
+        yield 0, 0
     return 0
-
-
-def average_in_node(ring: Ring, team: Team, piece: Piece) -> None:
-    """Take the stage within a node with allgathers only. Ranks that have equal vectors need no scatter."""
-    group = team.group
-    wire_format = piece.wire_format
-    encoded = wire_format.encode(piece.values)
-    bounds = slice_bounds(len(encoded), wire_format.unit, group.owners, group.size)
-    owned = slice(bounds[group.place], bounds[group.place + 1])
-    parts = encoded[:0]
-    # NCCL cannot add up packed values. Gathering one slice at a time bounds the memory.
-    for owner in range(0 if team.weights is None else group.owners):
-        rows = encoded.new_empty(group.size, bounds[1])
-        rows[group.place] = encoded[bounds[owner] : bounds[owner + 1]]
-        ring.allgather(rows.view(-1), range(0, rows.numel() + 1, bounds[1]), follows_scatter=owner > 0)
-        parts = rows if owner == group.place else parts
-    total = wire_format.reduce(encoded[owned], parts, torch.uint8)
-    result = wire_format.receiver(piece.out, total, len(encoded))
-    result[owned].copy_(total)
-    ring.allgather(result, bounds, follows_scatter=team.weights is not None)
-    wire_format.apply(piece.out, piece.values, result)
 
 
 class PackedTransport:
@@ -217,31 +180,19 @@ class PackedTransport:
     def __init__(self, graphs: DistGraphs, backend: Backend) -> None:
         self._graphs = graphs
         self._backend = backend
-        self._teams: dict[object, list[Team]] = {}
+        size = graphs.world.size
+        # Ranks start these means at different points of a step, where they cannot build communicators together.
+        self._teams = find_teams(stages(size), graphs.world.rank, size, graphs, has_graphs=False, begins_in_node=False)
         self.current: tuple[str, list[int]] = "", []
-
-    def _teams_of(self, packed: Packed) -> list[Team]:
-        """Return this rank's groups. The first call for a kind of vector is collective."""
-        key = packed.nodes, packed.is_equal_on_node
-        if key not in self._teams:
-            world = self._graphs.world
-            plan = stages(world.size, *key)
-            # Ranks start other means at different points of a step, where they cannot build communicators together.
-            has_graphs = self._backend.is_mpi and packed.is_equal_on_node
-            begins_in_node = 1 < len(set(packed.nodes)) < world.size
-            self._teams[key] = find_teams(plan, world.rank, world.size, self._graphs, has_graphs, begins_in_node)
-            if packed.is_equal_on_node:
-                self._backend.connect([team.group for team in self._teams[key]])
-        return self._teams[key]
 
     def steps(self, packed: Packed, out: Buffers, is_enqueued: bool = False) -> Steps:
         """Return the steps that write the mean. Call this in the main thread; any thread may then take the steps."""
-        teams = self._teams_of(packed)
+        teams = self._teams
 
         def run() -> Steps:
             self.current = packed.description, [rank for team in teams for rank in team.ranks]
             starts_all = is_enqueued and self._backend.starts_all
-            places = [Place(index, 0, ()) for index in range(len(out))]
+            places = [Place(index, 0) for index in range(len(out))]
             return (yield from stage_steps(self._backend, teams, packed, packed.memory, out, places, starts_all))
 
         return run()

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from functools import partial
 
-from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.allreduce import Sums
 from hvd_gossip.comm.transport.backend import Backend
-from hvd_gossip.comm.transport.base import Steps, Transport
-from hvd_gossip.comm.transport.batches import BatchBackend, finish, mean_steps
+from hvd_gossip.comm.transport.base import Transport
+from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.groups import GroupTransport
 from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.torch_group import TorchGroup
-from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.graphs.topologies import derived
-from hvd_gossip.graphs.topologies.derived import GroupMeans, is_single_group, is_sliced
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.graphs import Topology
+from hvd_gossip.graphs.topologies.derived import GroupMeans, is_sliced
 
 __all__ = ["Routes", "direct_transport"]
 
@@ -36,7 +32,7 @@ def direct_transport(graphs: DistGraphs, average: NeighborAverage, group: TorchG
 
 
 class Routes:
-    """The transports of slices, of groups on a graph, and of a large group of all ranks; ranks create them together.
+    """The transports of slices, and of groups on a graph. All ranks create them together.
 
     Args:
         graphs: communicators with all neighbors, which these transports use in turn.
@@ -55,48 +51,11 @@ class Routes:
         self._cliques = CliqueTransport(graphs, new_backend(average.is_direct), average.compression)
         # Over MPI, groups always stage the vectors of a device in main memory.
         self.groups = GroupTransport(graphs, new_backend, average.compression)
-        needs_mean = graphs.world.size > derived.MAX_CLIQUE
-        # NCCL's own allreduce knows the links between GPUs.
-        self._prefers_mean = group is not None and not group.blocks_host and not self._is_compressed
-        needs_mean |= self._prefers_mean
-        self._mean = MeanTransport(graphs.world, group) if needs_mean else None
 
     def find(self, topology: Topology, direct: Transport) -> Transport:
         """Return the transport of a graph, alike on all ranks; `direct` exchanges whole vectors along its edges."""
-        if self._mean and (topology.is_allreduce or (self._prefers_mean and is_single_group(topology))):
-            return self._mean
         if isinstance(topology, GroupMeans):
             return self.groups
         if is_sliced(topology, self._is_compressed) and not direct.keeps_cliques(topology):
             return self._cliques
         return direct
-
-
-class MeanTransport(Transport):
-    """The mean of all ranks by an allreduce, for which a rank connects to few others.
-
-    Args:
-        world: the ranks.
-        group: takes the sums, or None for MPI.
-    """
-
-    def __init__(self, world: World, group: TorchGroup | None) -> None:
-        self._carrier = group or Sums(world, world.unique_name("sums"))
-        self._messages = 2 * (world.size - 1)
-
-    def prepare(self, topology: Topology, row: Row) -> None:
-        """Do nothing: there is only one such graph."""
-
-    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
-        if isinstance(self._carrier, TorchGroup):
-            return finish(self.steps(x, out))
-        for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
-            self._carrier.mean_(result.copy_(buffer))
-            if progress:
-                progress.report(index, len(buffer))
-        return self._messages * len(x)
-
-    def steps(self, x: Buffers, out: Buffers) -> Steps:
-        assert isinstance(self._carrier, TorchGroup)
-        yield from mean_steps(self._carrier, x, out)
-        return self._messages * len(x)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import NamedTuple
 
@@ -14,12 +14,11 @@ from hvd_gossip.comm.transport import forks
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport, split
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.graphs.topologies.derived import Partition, Shuffled
+from hvd_gossip.graphs.topologies.derived import Shuffled
 from hvd_gossip.graphs.topologies.lattices import Lattice
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.mixing.kernels.weighted_average import matrix_average, weighted_average
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
 from hvd_gossip.mixing.layout import ALIGNMENT
@@ -29,9 +28,7 @@ __all__ = ["SharedTransport"]
 MAX_PREPARED = 256
 """Rows or graphs that stay prepared."""
 MAX_READ_VECTORS = 8
-"""Unless slices are computed, a larger group or a denser lattice passes over memory less often by messages."""
-MEAN_BYTES = 256 << 10
-"""The mean of a group is taken in pieces that stay in cache until they are copied to the members."""
+"""Unless slices are computed, a denser lattice passes over memory less often by messages."""
 
 
 class Kernel(NamedTuple):
@@ -105,9 +102,7 @@ class SharedTransport(Transport):
         # A few ranks stand in the same order again and again.
         key: Hashable = (topology.base, topology.permutation.tobytes()) if isinstance(topology, Shuffled) else topology
         by_slices = self._is_sliced and topology.degree
-        # Members of a partition take the same mean, which a row alone does not tell.
-        by_means = isinstance(topology, Partition) and topology.cliques and (by_slices or len(row.sources))
-        if not (by_slices or by_means):
+        if not by_slices:
             # Graphs that are drawn at random give a rank the same row again and again.
             edges = row.sources.tobytes(), row.destinations.tobytes()
             key = row.self_weight, row.source_weights.tobytes(), edges, topology.lattice
@@ -115,18 +110,15 @@ class SharedTransport(Transport):
             if len(self._prepared) == MAX_PREPARED:
                 del self._prepared[next(iter(self._prepared))]
             if by_slices:
-                kernels = SharedTransport.slice_mean_kernels if by_means else SharedTransport.slice_kernels
-                graph = PreparedGraph(self._everybody, partial(kernels, topology=topology), {})
+                graph = PreparedGraph(self._everybody, partial(SharedTransport.slice_kernels, topology=topology), {})
             else:
                 graph = prepare_row(self._memory, row, topology.lattice)
-                if by_means:
-                    graph = graph._replace(prepare_kernels=partial(SharedTransport.mean_kernels, topology=topology))
             self._prepared[key] = graph
         self._graph, self._fingerprint = graph, topology.short_fingerprint
 
     def keeps_cliques(self, topology: Topology) -> bool:
         is_large = topology.degree >= MAX_READ_VECTORS and self._memory.nbytes >= CHUNK_BYTES
-        return self._is_sliced or not (is_large and (isinstance(topology, Partition) or topology.lattice))
+        return self._is_sliced or not (is_large and topology.lattice)
 
     def publish(self, x: Buffers) -> Buffers:
         self._memory.wait()
@@ -177,44 +169,12 @@ class SharedTransport(Transport):
         matrix = matrix_average(topology, self._compression)
         return [Kernel(matrix.prepare(vectors), index, len(x[index])) for index, vectors in enumerate(self._slices)]
 
-    def mean_kernels(self, x: Buffers, results: Buffers, topology: Topology) -> list[Kernel]:
-        """Return the pieces of the mean of this rank's group in a partition."""
-        average = CliqueAverage(topology, self._rank, self._compression)
-        kernels: list[Kernel] = []
-        for index, result in enumerate(results):
-            vectors = [self._memory.segments[rank].vectors[index] for rank in average.members]
-            kernels += pieces_of_mean(average, vectors, {average.place: result}, index)
-        return kernels
-
-    def slice_mean_kernels(self, x: Buffers, results: Buffers, topology: Topology) -> list[Kernel]:
-        """Return this rank's slice of the mean of each group in a partition."""
-        assert topology.cliques
-        kernels: list[Kernel] = []
-        for first in topology.cliques.order[topology.cliques.starts[:-1]].tolist():
-            average = CliqueAverage(topology, first, self._compression)
-            for index, slices in enumerate(self._slices):
-                vectors = [slices[rank] for rank in average.members]
-                kernels += pieces_of_mean(average, vectors, dict(enumerate(vectors)), index)
-        return kernels
-
     def _slices_of(self, index: int) -> list[Tensor]:
         """Return this rank's slice of a vector of every rank."""
         segments, n = self._memory.segments, len(self._memory.segments)
         # Slices begin where lines of the cache do.
         share = -(-len(segments[0].vectors[index]) // (n * ALIGNMENT)) * ALIGNMENT
         return [as_real(segments[rank].vectors[index][share * self._rank :][:share]) for rank in range(n)]
-
-
-def pieces_of_mean(
-    average: CliqueAverage, vectors: Sequence[Tensor], outs: Mapping[int, Tensor], buffer: int
-) -> Iterator[Kernel]:
-    """Yield the kernels that do `average.mix_in_memory` piece by piece."""
-    length = MEAN_BYTES // vectors[0].itemsize
-    for begin in range(0, len(vectors[0]), length):
-        end = min(begin + length, len(vectors[0]))
-        terms = [as_real(vector[begin:end]) for vector in vectors]
-        written = {place: as_real(out[begin:end]) for place, out in outs.items()}
-        yield Kernel(partial(average.mix_in_memory, terms, written), buffer, end)
 
 
 def prepare_row(memory: SharedBuffers, row: Row, lattice: Lattice | None) -> PreparedGraph:

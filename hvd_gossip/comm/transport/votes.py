@@ -27,7 +27,7 @@ __all__ = ["Votes"]
 MAX_OPEN = 64
 """Votes that a rank may be ahead of the slowest one."""
 DISAGREEMENT = (
-    "The ranks disagree about the round or the groups of an optimizer's step, so they cannot average. This is a bug in "
+    "The ranks disagree about the round of an optimizer's step, so they cannot average. This is a bug in "
     "hvd_gossip, unless the script has changed optimizer.gossip on some ranks only. Resume from a checkpoint."
 )
 

@@ -1,26 +1,17 @@
-"""The formats of gossip: differences of parameters in 1 to 8 bits, and squared gradients in 4 bits.
+"""The format in which replicas on a graph share their squared gradients: 4 bits each, in blocks of 64.
 
-Both have blocks of 64 values. Zeros stay zero, and a value that is not finite counts as zero.
-
-**Differences** are rounded to the nearest of some even levels, so no error is larger than its value. As in `four_bits`,
-all ranks learn a *size* for each value from the means that they receive; here it is the recent peak of its magnitude.
-A value whose size is small gets a finer step. Whatever the sizes are, no step is coarser than that of levels which
-span the largest value of the block.
-
-**Squares** have no state. The geometric mean of a block's extremes divides it into two *bands*. Each band has levels
-from its largest to its smallest square, which are even on a logarithmic scale, and keeps its sum. So no levels are
-wasted on the gap between rare gradients and weight decay, or between features of different scales.
+Zeros stay zero, and a value that is not finite counts as zero. The format has no state. The geometric mean of a block's
+extremes divides it into two *bands*. Each band has levels from its largest to its smallest square, which are even on a
+logarithmic scale, and keeps its sum. So no levels are wasted on the gap between rare gradients and weight decay, or
+between features of different scales.
 
 Three sets of kernels give the same bits: `cpu.c`, `gpu` in Triton, and `reference` in PyTorch's operators.
-
-Source: Jayant, Adaptive Quantization With a One-Word Memory (1973), doi:10.1002/j.1538-7305.1973.tb02008.x.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
-from itertools import repeat
 from typing import NamedTuple
 
 import numpy as np
@@ -29,13 +20,13 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from hvd_gossip.compression.few_bits import reference
-from hvd_gossip.compression.few_bits.reference import LEAST, SQUARE_BYTES, block_bytes
+from hvd_gossip.compression.few_bits.reference import LEAST, SQUARE_BYTES
 from hvd_gossip.mixing.kernels.segments import (
     ALL_BLOCKS,
     BLOCK,
     Kernels,
-    Segment,
     Spans,
+    column_of,
     count_blocks,
     fill_table,
     pieces,
@@ -48,244 +39,25 @@ from hvd_gossip.mixing.kernels.tensor_lists import (
     Forms,
     Mask,
     TensorList,
-    indices_of,
     real,
     same_kind,
 )
-from hvd_gossip.mixing.kernels.updates import Corrections
-from hvd_gossip.mixing.packed_means import Leftovers, Packed, Place
-from hvd_gossip.utils import accelerator
+from hvd_gossip.mixing.packed_means import Packed, Place
 
 __all__ = [
-    "MAX_BITS",
     "SQUARE_BYTES",
     "STORED_FORMAT",
     "Floor",
     "Gradients",
-    "PackedDifferences",
     "PackedSquares",
     "Replacements",
-    "Source",
-    "apply_mean",
-    "first_sizes",
-    "new_packed",
-    "new_sizes",
-    "pack",
     "pack_matrix_squares",
     "pack_squares",
     "replace_squares",
-    "unpack",
 ]
 
-MAX_BITS = 8
 STORED_FORMAT = 3
-"""The number of these formats in checkpoints. `hvd_gossip.migrations.few_bits` reads the earlier ones."""
-
-
-def new_sizes(length: int, device: torch.device) -> Tensor:
-    """Return the sizes of so many values of which nothing is known."""
-    with torch.inference_mode(False):
-        return torch.zeros(count_blocks(length) * BLOCK, dtype=torch.int16, device=device)
-
-
-def first_sizes(magnitudes: Tensor) -> Tensor:
-    """Return the sizes of values that usually have these magnitudes."""
-    sizes = new_sizes(len(magnitudes), magnitudes.device)
-    sizes.view(torch.bfloat16)[: len(magnitudes)].copy_(magnitudes).nan_to_num_(0.0, 0.0)
-    return sizes.bitwise_or_(sizes != 0)
-
-
-def new_packed(rows: int, sizes: Tensor, bits: int) -> Tensor:
-    """Return the memory for a matrix of packed differences."""
-    return sizes.new_empty(rows, sizes.shape[0] // BLOCK * block_bytes(bits), dtype=torch.uint8)
-
-
-class Source(NamedTuple):
-    """Values whose differences are packed.
-
-    Attributes:
-        values: a real matrix with a contiguous row for each replica.
-        packed: the matrix of bytes that is written.
-        sizes: of the values in a row.
-        anchor: a vector in float32 or better that is subtracted from each row, or None. A value that is exactly zero is
-            neither sent nor moved unless its anchor is zero too, since the script has pruned it.
-        spans: the parts of a row that begin a new block. By default, the whole row is one span.
-    """
-
-    values: Tensor
-    packed: Tensor
-    sizes: Tensor
-    anchor: Tensor | None = None
-    spans: Spans | None = None
-
-    def locate(self, blocks: range = ALL_BLOCKS) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the first value, the first block and the length of each span's part in a range of blocks."""
-        spans = self.spans or spans_of((self.values.shape[1],))
-        offsets, first_blocks, lengths = spans.within(blocks)
-        return spans.starts + offsets, first_blocks, lengths
-
-    def pieces(self, bits: int, blocks: range = ALL_BLOCKS) -> Iterator[tuple[Source, slice]]:
-        """Yield pieces that are short enough for PyTorch's operators, each with its place among the packed bytes."""
-        size = block_bytes(bits)
-        for start, first_block, length in zip(*(column.tolist() for column in self.locate(blocks)), strict=True):
-            for at, place in pieces(length, size):
-                values_at = slice(start + at.start, start + min(at.stop, length))
-                bytes_at = slice(first_block * size + place.start, first_block * size + place.stop)
-                sizes = self.sizes[first_block * BLOCK :][at]
-                anchor = None if self.anchor is None else self.anchor[values_at]
-                yield Source(self.values[:, values_at], self.packed[:, bytes_at], sizes, anchor), bytes_at
-
-
-def column_of(tensor: Tensor | None, indices: np.ndarray) -> Column:
-    """Return the addresses of some indices in a vector, or in the rows of a matrix."""
-    if tensor is None:
-        return Column(0)
-    row_bytes = tensor.stride(0) * tensor.itemsize if tensor.ndim > 1 else 0
-    return Column(tensor.data_ptr() + indices * tensor.itemsize, row_bytes)
-
-
-def pack(source: Source, bits: int, blocks: range = ALL_BLOCKS) -> None:
-    """Pack differences, or only a range of their blocks.
-
-    Example:
-        >>> values = torch.logspace(-6, 6, 64)[None]
-        >>> sizes = first_sizes(values[0])
-        >>> packed = new_packed(1, sizes, bits=4)
-        >>> pack(Source(values, packed, sizes), bits=4)
-        >>> packed.numel(), torch.allclose(unpack(packed, sizes, bits=4), values, rtol=0.3)
-        (35, True)
-    """
-    if KERNELS.supports(source.values):
-        starts, first_blocks, lengths = source.locate(blocks)
-        columns = [
-            column_of(source.values, starts),
-            column_of(source.packed, first_blocks * block_bytes(bits)),
-            column_of(source.sizes, first_blocks * BLOCK),
-            column_of(source.anchor, starts),
-        ]
-        KERNELS.run_table("pack", source.values, fill_table(columns, lengths, source.values.shape[0]), bits)
-        return
-    for (values, packed, sizes, anchor, _), _ in source.pieces(bits, blocks):
-        part = values if anchor is None else (values - anchor).masked_fill_(values == 0, 0)
-        part = part.float()
-        if KERNELS.supports(part):
-            KERNELS.run("pack", [Segment([part, packed, sizes], part.shape[1], len(part))], bits)
-        else:
-            packed.copy_(reference.pack(whole_blocks(part), sizes, bits))
-
-
-def unpack(packed: Tensor, sizes: Tensor, bits: int, learns: bool = False) -> Tensor:
-    """Return packed rows in float32 and in whole blocks. With `learns`, the sizes then follow the only row."""
-    values = packed.new_empty(len(packed), len(sizes), dtype=torch.float32)
-    if KERNELS.supports(values):
-        KERNELS.run("unpack", [Segment([values, packed, sizes], len(sizes), len(packed))], bits, int(learns))
-        return values
-    for at, place in pieces(len(sizes), block_bytes(bits)):
-        values[:, at] = reference.unpack(packed[:, place], sizes[at], bits)
-        if learns:
-            reference.learn(sizes[at], values[0, at])
-    return values
-
-
-def apply_mean(
-    source: Source, mean: Tensor, bits: int, takes_part: Tensor, corrections: Corrections | None = None
-) -> None:
-    """Complete an average of differences: `values += mean - own` and `anchor += mean`; then let the sizes learn.
-
-    Args:
-        source: What was packed. The values may have changed since.
-        mean: The packed mean.
-        bits: The number of bits per value.
-        takes_part: For each replica, whether its values change.
-        corrections: Applied in the same pass to the spans that begin with their parameters. The kernels must support
-            their tensors.
-    """
-    if not KERNELS.supports(source.values):
-        for piece, place in source.pieces(bits):
-            apply_by_operators(piece, mean[place], bits, takes_part)
-        return
-    starts, first_blocks, lengths = source.locate()
-    values = column_of(source.values, starts)
-    columns = [
-        values,
-        column_of(mean, first_blocks * block_bytes(bits)),
-        column_of(source.sizes, first_blocks * BLOCK),
-        column_of(source.anchor, starts),
-        column_of(source.packed, first_blocks * block_bytes(bits)),
-        Column(takes_part.data_ptr()),
-    ]
-    factors: np.ndarray | float = 0.0
-    if corrections:
-        parameters, _, momenta, squares, all_factors = corrections
-        due = indices_of(all_factors != 0)
-        by_address = dict(zip(parameters.addresses[due].tolist(), due, strict=True))
-        indices = np.array(list(map(by_address.get, np.asarray(values.addresses).tolist(), repeat(-1))), np.int64)
-        is_corrected = indices >= 0
-        columns += [Column(tensors.current().addresses[indices] * is_corrected) for tensors in (momenta, squares)]
-        # A span may end with a gap, which the momentum does not have.
-        lengths = np.where(is_corrected, momenta.forms.lengths[indices], lengths)
-        factors = all_factors[indices]
-    KERNELS.run_table("apply_mean", source.values, fill_table(columns, lengths, source.values.shape[0], factors), bits)
-
-
-def apply_by_operators(piece: Source, mean: Tensor, bits: int, takes_part: Tensor) -> None:
-    values, packed, sizes, anchor, _ = piece
-    assert anchor is not None
-    own = unpack(packed, sizes, bits)[:, : len(anchor)]
-    common = unpack(mean[None], sizes, bits, learns=True)[0, : len(anchor)]
-    is_kept = ((values == 0) & (anchor != 0)) | ~takes_part[:, None]
-    values += (common - own).masked_fill_(is_kept, 0)
-    anchor += common
-
-
-class PackedDifferences(Packed):
-    """Packed differences on their way to a mean. See `Packed` for the other arguments.
-
-    Args:
-        bits: of each value.
-        sizes: of each vector.
-        leftovers: for the error feedback of the sums, or None to drop their rounding errors. With them, the ranks of a
-            node must have the same vectors.
-    """
-
-    def __init__(
-        self,
-        vectors: Sequence[Tensor],
-        bits: int,
-        sizes: Sequence[Tensor],
-        nodes: tuple[int, ...] = (),
-        leftovers: Leftovers | None = None,
-    ) -> None:
-        super().__init__(vectors, block_bytes(bits), "the parameters", nodes, is_equal_on_node=leftovers is not None)
-        self._bits = bits
-        self._sizes = sizes
-        self._leftovers = leftovers
-
-    def sum(self, parts: Tensor, weights: Sequence[float], place: Place) -> Tensor:
-        # A transport may have added blocks of zeros at the end.
-        total = parts.new_zeros(parts.shape[1])
-        length = parts.shape[1] // self.block_bytes * BLOCK
-        # A checkpoint may have been loaded on another device, and MPI sums in main memory.
-        sizes = self._sizes[place.vector][place.first_block * BLOCK :][:length].to(parts.device)
-        leftover = None
-        if self._leftovers is not None:
-            leftover = self._leftovers.get(place.key)
-            if leftover is None or leftover.shape[0] != length:
-                with torch.inference_mode(False):
-                    leftover = parts.new_zeros(length, dtype=torch.float32)
-            leftover = self._leftovers[place.key] = leftover.to(parts.device)
-        factors = as_factors(weights, parts.device)
-        if KERNELS.supports(factors):
-            segment = Segment([factors, total, sizes, parts, leftover], sizes.shape[0], parts.shape[0])
-            KERNELS.run("add_up", [segment], self._bits)
-            return total
-        for at, bytes_at in pieces(len(sizes), self.block_bytes):
-            values = factors.new_zeros(len(sizes[at])) if leftover is None else leftover[at]
-            for part, factor in zip(parts, factors, strict=True):
-                values += reference.unpack(part[bytes_at], sizes[at], self._bits) * factor
-            total[bytes_at] = reference.pack(values, sizes[at], self._bits)
-            values -= reference.unpack(total[bytes_at], sizes[at], self._bits)
-        return total
+"""The number of this format in checkpoints. `hvd_gossip.migrations.few_bits` reads the earlier ones."""
 
 
 class Floor(NamedTuple):
@@ -345,8 +117,7 @@ def pack_matrix_squares(values: Tensor, packed: Tensor, floor: Floor | None = No
     """Pack the squares of one matrix of any real dtype into the first bytes of each row of `packed`."""
     if KERNELS.supports(values):
         momentum, moment, factor = floor or (None, None, 0.0)
-        segment = Segment([values, packed, momentum, moment], values.shape[1], len(values), factor)
-        KERNELS.run("pack_squares", [segment], limit)
+        KERNELS.run("pack_squares", [values, packed, momentum, moment], values.shape[1], len(values), factor, limit)
         return
     for at, place in pieces(values.shape[1], SQUARE_BYTES):
         part = values[:, at].float()
@@ -359,20 +130,20 @@ def pack_matrix_squares(values: Tensor, packed: Tensor, floor: Floor | None = No
 
 
 class PackedSquares(Packed):
-    """One vector of packed squares on its way to a mean. See `Packed` for the arguments."""
+    """One vector of packed squares on its way to a mean."""
 
-    def __init__(self, vector: Tensor, nodes: tuple[int, ...] = ()) -> None:
-        super().__init__([vector], SQUARE_BYTES, "the second moments", nodes, is_equal_on_node=False)
+    def __init__(self, vector: Tensor) -> None:
+        super().__init__([vector], SQUARE_BYTES, "the second moments")
 
-    def sum(self, parts: Tensor, weights: Sequence[float], place: Place) -> Tensor:
+    def sum(self, parts: Tensor, factor: float, place: Place) -> Tensor:
         total = parts.new_empty(parts.shape[1])
         length = parts.shape[1] // SQUARE_BYTES * BLOCK
-        factors = as_factors(weights, parts.device)
+        factors = parts.new_full((len(parts),), factor, dtype=torch.float32)
         if KERNELS.supports(factors):
-            KERNELS.run("add_squares", [Segment([factors, total, parts], length, parts.shape[0])])
+            KERNELS.run("add_squares", [factors, total, parts], length, parts.shape[0], 0.0)
             return total
         for _, at in pieces(length, SQUARE_BYTES):
-            terms = (reference.unpack_squares(part[at]) * factor for part, factor in zip(parts, factors, strict=True))
+            terms = (reference.unpack_squares(part[at]) * factors[0] for part in parts)
             total[at] = reference.pack_squares(sum(terms, next(terms)))
         return total
 
@@ -412,7 +183,7 @@ def replace_squares(replacements: Replacements, floor: float) -> None:
         near_mean = None if mean is None else mean.to(like.device)
         columns = [
             Column(moments.addresses, spans.lengths * like.itemsize),
-            column_of(near_mean, spans.first_blocks * SQUARE_BYTES),
+            Column(0) if near_mean is None else column_of(near_mean, spans.first_blocks * SQUARE_BYTES),
             values.column if values else Column(0),
         ]
         table = fill_table(columns, spans.lengths, rows, weights)
@@ -455,7 +226,7 @@ def unpack_squares(packed: Tensor) -> Tensor:
     """Return the squares of a packed vector, plus `LEAST`."""
     squares = packed.new_zeros(len(packed) // SQUARE_BYTES * BLOCK, dtype=torch.float32)
     if KERNELS.supports(squares):
-        KERNELS.run("replace_squares", [Segment([squares, packed], len(squares), factor=1.0)], 0.0)
+        KERNELS.run("replace_squares", [squares, packed], len(squares), 1, 1.0, 0.0)
         return squares
     for at, place in pieces(len(squares), SQUARE_BYTES):
         squares[at] = reference.unpack_squares(packed[place]) + LEAST
@@ -466,29 +237,16 @@ def whole_blocks(values: Tensor) -> Tensor:
     return F.pad(values, (0, -values.shape[1] % BLOCK))
 
 
-def as_factors(weights: Sequence[float], device: torch.device) -> Tensor:
-    return accelerator.to_device(torch.tensor(weights, dtype=torch.float32, device="cpu"), device)
-
-
 def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Tensor]:
     numbers = torch.arange(2 * 1100, dtype=torch.float32, device="cpu").view(2, -1)
     values = (numbers.cos() * (numbers % 5) ** 3).to(device, dtype)
-    anchor = numbers[0].sin().to(device)
-    sizes = new_sizes(len(anchor), device)
-    source = Source(values, new_packed(2, sizes, 2), sizes, anchor)
-    pack(source, 2)
-    mean = PackedDifferences([], 2, [sizes], leftovers={}).sum(source.packed, [0.5, 0.5], Place(0, 0, ()))
-    apply_mean(source, mean, 2, values.new_ones(2, dtype=torch.bool))
-    fine = new_packed(2, sizes, 5)
-    pack(Source(values, fine, sizes), 5)
-
-    squares = mean.new_empty(2, count_blocks(len(anchor)) * SQUARE_BYTES)
+    squares = values.new_empty(2, count_blocks(values.shape[1]) * SQUARE_BYTES, dtype=torch.uint8)
     pack_matrix_squares(values, squares)
-    mean = PackedSquares(squares).sum(squares, [0.5, 0.5], Place(0, 0, ()))
+    mean = PackedSquares(squares).sum(squares, 0.5, Place(0, 0))
     moment = values.abs()
-    spans = spans_of((len(anchor),))
+    spans = spans_of((values.shape[1],))
     replace_squares(Replacements(TensorList([moment]), np.array([0.25]), mean, TensorList([values]), 2, spans), 0.5)
-    return [values, anchor, unpack(fine, sizes, 5), moment]
+    return [values, moment]
 
 
 KERNELS = Kernels(f"{__name__}._cpu", f"{__name__}.gpu", example)

@@ -7,21 +7,13 @@
 
 #define LEAST 0x0d800000
 #define LARGEST 0x7b800000
-#define MAX_SHIFT (255 << 21)
-#define DECAY 4
-#define DESCENT 64
-#define UNEVEN_BITS 3
-#define STEP_FACTOR 0.8f
 #define SQUARE_BYTES 36
 #define NEGLIGIBLE 0x1p-5f
 #define MIN_SPACING 0x49800000
 
-#define ZERO_CODE(bits) ((1 << ((bits) - 1)) - 1)
 #define EACH_BLOCK(segment, at) \
     for (const Segment *segment = segments; segment < segments + count; segment++) \
         for (int64_t at = 0; at < segment->length; at += BLOCK)
-#define SIZES (ROW(words, segment, 2, 0) + at / LANES)
-#define DIFFERENCES(index, row) (ROW(uint8_t, segment, index, row) + at / BLOCK * (8 * bits + 3))
 #define SQUARES(index, row) (ROW(uint8_t, segment, index, row) + at / BLOCK * SQUARE_BYTES)
 #define VALUES(index, row) (ROW(float, segment, index, row) + at)
 #define LOAD(values, index, row) load_values(values, VALUES(index, row), segment->length - at)
@@ -39,248 +31,25 @@ finite_magnitudes(floats values)
 #ifndef LOAD_EIGHT
 #define LOAD_EIGHT(address) (*(const ints *)(address))
 #endif
-#define FIRST_BIT(i) ((naturals)(LANE_NUMBERS / 8 + (i) % (VECTORS / 2) * LANES / 8) * bits)
-
-INLINE naturals
-load_rows(const uint8_t *row, int count)
-{
-    naturals lanes = {0};
-    for (int j = 0; j < count; j++, row += 8) {
-        int32_t halves[2];
-        memcpy(halves, row, 8);
-        const ints both = pick((LANE_NUMBERS & 4) == 0, ALL(halves[0]), ALL(halves[1]));
-        lanes |= (naturals)(both >> LANE_NUMBERS % 4 * 8 & 255) << 8 * j;
-    }
-    return lanes;
-}
+#define FIRST_BIT(i) ((naturals)(LANE_NUMBERS / 8 + (i) % (VECTORS / 2) * LANES / 8) * 4)
 
 INLINE void
-store_rows(uint8_t *packed, naturals lanes, int count)
-{
-    for (int j = 0; j < count; j++, lanes >>= 8) {
-        ints row = (ints)((lanes & 255) << (naturals)LANE_NUMBERS % 4 * 8);
-        EACH(i, 2) row |= swap(row, 1 << i);
-        const int32_t halves[] = {row[0], row[4]};
-        memcpy(packed + j * 8, halves, 8);
-    }
-}
-
-INLINE void
-load_codes(ints *codes, const uint8_t *packed, int bits)
+load_codes(ints *codes, const uint8_t *packed)
 {
     prefetch(packed, 1);
-    const naturals first = bits < 4 ? load_rows(packed, bits) : (naturals)LOAD_EIGHT(packed);
-    naturals second = first >> 2 * bits >> 2 * bits;
-    if (bits > 4)
-        second |= load_rows(packed + 32, bits - 4) << (32 - 4 * bits);
-    EACH(i, VECTORS) codes[i] = (ints)((i < VECTORS / 2 ? first : second) >> FIRST_BIT(i)) & ((1 << bits) - 1);
+    const naturals first = (naturals)LOAD_EIGHT(packed);
+    EACH(i, VECTORS) codes[i] = (ints)((i < VECTORS / 2 ? first : first >> 16) >> FIRST_BIT(i)) & 15;
 }
 
 INLINE void
-store_codes(uint8_t *packed, const ints *codes, int bits)
+store_codes(uint8_t *packed, const ints *codes)
 {
     naturals halves[2] = {{0}};
     EACH(i, VECTORS) halves[2 * i / VECTORS] |= (naturals)codes[i] << FIRST_BIT(i);
     EACH(i, 2) halves[i] |= (naturals)swap((ints)halves[i], LANES - 8);
-    const naturals first = halves[0] | halves[1] << 2 * bits << 2 * bits;
-    if (bits < 4) {
-        store_rows(packed, first, bits);
-        return;
-    }
-    memcpy(packed, &first, 32);
-    store_rows(packed + 32, halves[1] >> (32 - 4 * bits), bits - 4);
+    const naturals lanes = halves[0] | halves[1] << 16;
+    memcpy(packed, &lanes, 32);
 }
-
-/* Differences */
-
-INLINE void
-find_shifts(ints *shifts, const words *sizes)
-{
-    prefetch(sizes, 2);
-    ints top = {0};
-    EACH(i, VECTORS) {
-        shifts[i] = widen(sizes[i]);
-        top = maximum(top, shifts[i]);
-    }
-    top = largest_of(top);
-    EACH(i, VECTORS) shifts[i] = minimum((top - shifts[i]) << 16, ALL(MAX_SHIFT)) & (shifts[i] > 0);
-}
-
-INLINE floats
-find_step(const floats *values, floats top, int bits)
-{
-    const floats widest = top * (1.0f / (ZERO_CODE(bits) + (bits <= UNEVEN_BITS)));
-    if (bits > UNEVEN_BITS)
-        return widest;
-    const floats scale = 1023 / top;
-    ints sum = {0}, squares = {0}, balance = {0};
-    EACH(i, VECTORS) {
-        const ints number = to_ints(values[i] * scale);
-        const ints magnitude = maximum(number, -number);
-        sum += magnitude;
-        squares += magnitude * magnitude;
-        balance += magnitude * number;
-    }
-    const floats usual = to_floats(sum_of(squares)) / (to_floats(maximum(sum_of(sum), ALL(1))) * scale);
-    const ints step = minimum(maximum((ints)(usual * STEP_FACTOR), ALL(LEAST)), (ints)widest);
-    return (floats)(step | (sum_of(balance) & ~MAGNITUDE));
-}
-
-INLINE void
-encode(uint8_t *packed, const floats *values, const ints *shifts, int bits)
-{
-    floats scaled[VECTORS];
-    EACH(i, VECTORS) scaled[i] = values[i];
-    ints top = largest(scaled);
-    if (top[0] > LARGEST) {
-        EACH(i, VECTORS) scaled[i] = (floats)(finite_magnitudes(values[i]) | ((ints)values[i] & ~MAGNITUDE));
-        top = largest(scaled);
-    }
-    ints lift = {0}, used[VECTORS], codes[VECTORS];
-    EACH(i, VECTORS) {
-        const ints magnitude = (ints)scaled[i] & MAGNITUDE;
-        used[i] = shifts[i] & (magnitude >= 1 << 23);
-        lift = maximum(lift, used[i] - (top - magnitude));
-    }
-    lift = (largest_of(lift) + (1 << 21) - 1) >> 21;
-    EACH(i, VECTORS) scaled[i] = (floats)((ints)scaled[i] + maximum(used[i] - (lift << 21), ALL(0)));
-    const ints step = to_bfloat16(find_step(scaled, (floats)maximum(top, ALL(LEAST)), bits));
-    const floats inverse = 1 / from_bfloat16(step);
-    const ints first_code = (ints)((floats){0} + ROUNDER) - ZERO_CODE(bits);
-    EACH(i, VECTORS) {
-        codes[i] = (ints)(scaled[i] * inverse + ROUNDER) - first_code;
-        codes[i] = minimum(maximum(codes[i], ALL(0)), ALL((1 << bits) - 1));
-    }
-    store_codes(packed, codes, bits);
-    const uint16_t word = top[0] ? step[0] : 0;
-    memcpy(packed + 8 * bits, &word, sizeof word);
-    packed[8 * bits + 2] = lift[0];
-}
-
-INLINE void
-decode(floats *values, const uint8_t *packed, const ints *shifts, int bits)
-{
-    ints codes[VECTORS];
-    uint16_t word;
-    load_codes(codes, packed, bits);
-    memcpy(&word, packed + 8 * bits, sizeof word);
-    const floats step = from_bfloat16(ALL(word));
-    const ints lift = ALL(packed[8 * bits + 2] << 21);
-    EACH(i, VECTORS) {
-        const ints scaled = (ints)(to_floats(codes[i] - ZERO_CODE(bits)) * step);
-        values[i] = (floats)(scaled - minimum(maximum(shifts[i] - lift, ALL(0)), scaled & MAGNITUDE));
-    }
-}
-
-INLINE void
-learn(words *sizes, const floats *mean)
-{
-    const ints top = largest(mean) >> 16;
-    if (!top[0])
-        return;
-    EACH(i, VECTORS) {
-        const ints old = widen(sizes[i]);
-        const ints found = ((ints)mean[i] & MAGNITUDE) >> 16;
-        const ints peak = maximum(maximum((old - DECAY) & -(old & 1), found), ALL(2)) | 1;
-        const ints guess = maximum(pick(old == 0, top, old) - DESCENT, ALL(2)) & ~1;
-        sizes[i] = narrow(pick((found | (old & 1)) == 0, guess, peak));
-    }
-}
-
-CLONES void
-pack(const Segment *segments, int count, int bits)
-{
-    EACH_BLOCK(segment, at) {
-        ints shifts[VECTORS];
-        find_shifts(shifts, SIZES);
-        for (int64_t row = 0; row < segment->rows; row++) {
-            floats values[VECTORS], anchor[VECTORS];
-            LOAD(values, 0, row);
-            if (segment->tensors[3].data) {
-                LOAD(anchor, 3, 0);
-                EACH(i, VECTORS) values[i] = (floats)((ints)(values[i] - anchor[i]) & (values[i] != 0));
-            }
-            encode(DIFFERENCES(1, row), values, shifts, bits);
-        }
-    }
-}
-
-CLONES void
-add_up(const Segment *segments, int count, int bits)
-{
-    EACH_BLOCK(segment, at) {
-        ints shifts[VECTORS];
-        floats values[VECTORS], total[VECTORS];
-        find_shifts(shifts, SIZES);
-        EACH(i, VECTORS) total[i] = (floats){0};
-        if (segment->tensors[4].data)
-            LOAD(total, 4, 0);
-        for (int64_t row = 0; row < segment->rows; row++) {
-            decode(values, DIFFERENCES(3, row), shifts, bits);
-            EACH(i, VECTORS) total[i] += values[i] * ROW(float, segment, 0, 0)[row];
-        }
-        encode(DIFFERENCES(1, 0), total, shifts, bits);
-        if (segment->tensors[4].data) {
-            decode(values, DIFFERENCES(1, 0), shifts, bits);
-            EACH(i, VECTORS) total[i] -= values[i];
-            STORE(4, 0, total);
-        }
-    }
-}
-
-CLONES void
-unpack(const Segment *segments, int count, int bits, int learns)
-{
-    EACH_BLOCK(segment, at) {
-        ints shifts[VECTORS];
-        find_shifts(shifts, SIZES);
-        for (int64_t row = 0; row < segment->rows; row++) {
-            floats values[VECTORS];
-            decode(values, DIFFERENCES(1, row), shifts, bits);
-            STORE(0, row, values);
-            if (learns)
-                learn(SIZES, values);
-        }
-    }
-}
-
-CLONES void
-apply_mean(const Segment *segments, int count, int bits)
-{
-    EACH_BLOCK(segment, at) {
-        ints shifts[VECTORS];
-        floats anchor[VECTORS], mean[VECTORS], own[VECTORS], values[VECTORS], changes[VECTORS];
-        find_shifts(shifts, SIZES);
-        decode(mean, DIFFERENCES(1, 0), shifts, bits);
-        learn(SIZES, mean);
-        LOAD(anchor, 3, 0);
-        for (int64_t row = 0; row < segment->rows; row++) {
-            if (!ROW(uint8_t, segment, 5, 0)[row])
-                continue;
-            decode(own, DIFFERENCES(4, row), shifts, bits);
-            LOAD(values, 0, row);
-            EACH(i, VECTORS) {
-                const floats before = values[i];
-                values[i] = choose((before == 0) & (anchor[i] != 0), before, before + (mean[i] - own[i]));
-                changes[i] = (float)segment->factor * choose(before == values[i], (floats){0}, before - values[i]);
-            }
-            STORE(0, row, values);
-            if (segment->tensors[7].data) {
-                LOAD(values, 7, row);
-                EACH(i, VECTORS) changes[i] *= square_root(values[i]);
-            }
-            if (segment->tensors[6].data) {
-                LOAD(values, 6, row);
-                EACH(i, VECTORS) values[i] += changes[i];
-                STORE(6, row, values);
-            }
-        }
-        EACH(i, VECTORS) anchor[i] += mean[i];
-        STORE(3, 0, anchor);
-    }
-}
-
-/* Squares */
 
 INLINE floats
 spacings_of(ints words)
@@ -351,7 +120,7 @@ encode_squares(uint8_t *packed, ints squares[][VECTORS], int blocks)
         wanted[1][b] = upper_sums[0];
         sent[0][b] = sums[1] - upper_sums[1];
         sent[1][b] = upper_sums[1];
-        store_codes(packed + b * SQUARE_BYTES, codes, 4);
+        store_codes(packed + b * SQUARE_BYTES, codes);
     }
     EACH(band, 2) {
         const floats divisor = to_floats(maximum(reduce_each(sent[band], blocks, add), ALL(1)));
@@ -378,7 +147,7 @@ decode_squares(floats *squares, const uint8_t *packed)
 {
     ints codes[VECTORS];
     int32_t header;
-    load_codes(codes, packed, 4);
+    load_codes(codes, packed);
     memcpy(&header, packed + 32, sizeof header);
     ints levels[16 / LANES];
     EACH(i, 16 / LANES) {

@@ -52,6 +52,7 @@ __all__ = [
     "first_sizes",
     "learn_sizes",
     "pack",
+    "sizes_of",
     "unpack",
 ]
 
@@ -69,6 +70,13 @@ def first_sizes(mean: Tensor) -> Tensor:
     for at, _ in pieces(len(mean), BLOCK_BYTES):
         plain_kernels(mean).first_sizes(sizes[at], in_float32(mean[at]))
     return sizes
+
+
+def sizes_of(magnitudes: Tensor) -> Tensor:
+    """Return the sizes of values whose usual magnitudes are known. A zero counts as the largest of its block."""
+    bits = reference.magnitudes_of(in_float32(magnitudes).nan_to_num(0, 0)).view(-1, BLOCK) >> reference.SIZE_SHIFT
+    distances = (bits.amax(1, keepdim=True) - bits) * (bits != 0)
+    return (reference.MAX_SIZE - distances).clamp_(min=0).to(torch.int16).view(-1)
 
 
 def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]:

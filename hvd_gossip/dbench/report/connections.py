@@ -47,8 +47,8 @@ def distinct(groups: list[Group]) -> list[Group]:
 
 
 def has_neighbors(run: Run) -> bool:
-    """Return whether the replicas average on a graph or in groups, unlike those of local SGD."""
-    return run.has_graph or run.adapts_groups
+    """Return whether the replicas average in each step, unlike those of local SGD."""
+    return run.has_graph or run.is_gossip
 
 
 def neighbors(run: Run) -> float:
@@ -71,7 +71,7 @@ def spectral_gap(run: Run) -> float:
     n = run.config["n"] // int(run.config.get("group_size") or 1)
     middle = len(run.records) // 2
     degree = run.records[middle].get("neighbors_per_step")
-    if run.adapts_groups:
+    if run.is_gossip:
         return gap_of_groups(n, run.records[middle].get("group_size") or n)
     if run.config["graph"].startswith("ada_feedback") and degree is not None:
         # The degree was decided during training, so that only the records know it.

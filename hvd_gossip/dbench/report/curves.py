@@ -104,12 +104,14 @@ def plot_neighbors(data: ReportData) -> Panel:
 
 
 def plot_feedback(data: ReportData) -> Panel:
-    """Plot group size, gain and excess loss against the epoch, for the runs that have recorded them."""
-    title = "Group size, gain and excess loss"
-    measured = ReportData([group for group in data.groups if "gain" in group.runs[0].records[0]])
+    """Plot what gossip has measured and decided against the epoch, for the runs that have recorded it."""
+    title = "Gain, excess loss and late steps"
+    names = {"gain": "gain", "excess loss": "excess_loss", "late steps": "delayed_part"}
+    # Only runs of `adaptive_groups` have these.
+    names |= {"group size": "group_size", "bits": "bits"}
+    measured = ReportData([group for group in data.groups if group.runs[0].records[0].keys() & names.values()])
     if not measured.groups:
         return Panel.empty("feedback")
-    names = {"group size": "group_size", "bits": "bits", "gain": "gain", "excess loss": "excess_loss"}
     lines = [
         (label, partial(Run.values, name=name), "linear")
         for label, name in names.items()
@@ -117,9 +119,9 @@ def plot_feedback(data: ReportData) -> Panel:
     ]
     figure, rows = plot_by_scale(measured, lines)
     caption = (
-        "Means over the steps of each epoch. The group size is the number of replicas that average together. The gain "
-        "lengthens the updates of optimizers such as Adam. The excess loss estimates how far the mean loss of the "
-        f"replicas is above the loss of their mean. {BAND}"
+        "Means over the steps of each epoch. The gain lengthens the updates of optimizers such as Adam. The excess "
+        "loss estimates how far the mean loss of the replicas is above that of their common model. Late steps are "
+        f"given as a fraction of all steps. {BAND}"
     )
     return Panel("feedback", title, caption, figure, rows)
 

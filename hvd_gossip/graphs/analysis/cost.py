@@ -26,7 +26,7 @@ from hvd_gossip.graphs.analysis.placement import place
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
 from hvd_gossip.graphs.topologies.base import Topology, check_topology, edges_of
 from hvd_gossip.graphs.topologies.cliques import Cliques
-from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition, sliced_cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.graphs.topologies.lattices import Lattice, halo_messages
 from hvd_gossip.utils.option_checks import check_number
 
@@ -97,8 +97,6 @@ def gossip_cost(
         nodes = np.arange(topology.n) // machine.ranks_per_node
     is_compressed = bytes_per_parameter == 2
     full_size = 2 * size if is_compressed else size
-    if topology.is_allreduce:
-        return ring_allreduce_cost(topology.n, full_size, machine, 1)
     if isinstance(topology, GroupMeans):
         groups = Cliques(topology.groups)
         inside = clique_cost(groups, 2 * full_size, machine, nodes)
@@ -106,10 +104,9 @@ def gossip_cost(
         between = gossip_cost(topology.between, parameters, machine, bytes_per_parameter, nodes_of_groups)
         return cost_in_turn(inside, between, int(groups.sizes.min()))
     if cliques := sliced_cliques(topology, is_compressed, tuple(nodes.tolist())):
-        returned_size = size if isinstance(topology, Partition) else full_size
         if topology.lattice and cliques.largest < topology.n:
-            return lattice_cost(topology.lattice, cliques, size, returned_size, machine, nodes)
-        return clique_cost(cliques, size + returned_size, machine, nodes)
+            return lattice_cost(topology.lattice, cliques, size, full_size, machine, nodes)
+        return clique_cost(cliques, size + full_size, machine, nodes)
     return edge_cost(topology, size, machine, nodes)
 
 

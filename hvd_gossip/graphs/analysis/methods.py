@@ -29,23 +29,23 @@ FOUR_BITS = "4-bit mean"
 """The name of what `DistributedOptimizer` runs between nodes without arguments, and of the hook for DDP."""
 MEMORY_BANDWIDTH = 1e12
 """The bytes per second that kernels are assumed to read and write: half of the peak of an A100."""
-KERNEL_BYTES = {FOUR_BITS: 22, GOSSIP: 146}
-"""The memory traffic of few bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
+KERNEL_BYTES = 22
+"""The memory traffic of 4 bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
+LATE_BYTES = 103
+"""What a late step of gossip adds to that with AdamW, mostly for looking ahead."""
 CHECK_BYTES = 8
 """Each rank of a node reads all of its gradients twice, to check that they are unchanged."""
-HOST_SECONDS = {FOUR_BITS: 17e-3, GOSSIP: 33e-3}
+HOST_SECONDS = 17e-3
 """The host's time for a step of a small model with about 160 tensors. All such figures come from `host_time.py`."""
-STAGE_SECONDS = {FOUR_BITS: 17e-12, GOSSIP: 11e-12}
+STAGE_SECONDS = 17e-12
 """What each parameter adds to that in each stage."""
 IDLE_SECONDS = 1.3e-3
 IDLE_SECONDS_PER_PARAMETER = 3e-12
 """With the mean, a GPU idles for this long between the host's wait for it and the update."""
-GOSSIP_COPIES = 3.6
-"""The copies of the model that gossip with few bits adds at its peak, counted likewise."""
-STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
-"""The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
-FEW_BITS = 8.9
-"""The bits per parameter that gossip usually sends between nodes, with the squared gradients of Adam."""
+LATE_COPIES = 2.0
+"""The copies of the model that late steps add at their peak: the common model, and its gradient."""
+ASYNCHRONOUS_STEPS = 1.49
+"""The steps of AD-PSGD to full accuracy relative to allreduce, on the task of the study on which it needs more."""
 MEASURED_REPLICAS = 16
 """Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""
 MARGIN = 1.2
@@ -62,10 +62,10 @@ class Method(NamedTuple):
         options: the options of `hvd-gossip train` that select it.
         seconds: the duration of a step.
         steps: the number of steps to full accuracy, relative to allreduce.
-        kernel_seconds: the part of a step that packs and unpacks few bits.
+        kernel_seconds: the part of a step that packs, unpacks and looks ahead.
         copies: the copies of the model that it adds to a rank's memory, or None if they have not been counted.
-        delayed_seconds: the duration of a step if all averages are delayed, or None if the method delays none or
-            `seconds` already counts those that it delays.
+        delayed_seconds: the duration of a step if all steps are late, or None if the method has no late steps or
+            `seconds` already counts them.
     """
 
     name: str
@@ -90,25 +90,24 @@ def rank_methods(
     Args:
         training: the job.
         memory_bandwidth: the bytes per second that kernels read and write.
-        delayed_part: the fraction of its averages that gossip has delayed in a run of this job. It depends on the task
-            and can be 0, so no delay is counted by default.
+        delayed_part: the fraction of gossip's steps that were late in a run of this job. It depends on the task and
+            can be 0, so no step counts as late by default.
     """
-    gossip = gossip_method(training, memory_bandwidth, delayed_part)
     exchange = mean_seconds(training)
     allreduce = Method("allreduce", "--algorithm allreduce", training.times.during_backward(exchange), 1.0, copies=1)
-    ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0, copies=1)
-    methods = [gossip, ddp, allreduce, *specialized_methods(training)]
+    ddp = allreduce._replace(name=DDP, options="")
+    methods = [ddp, allreduce, *specialized_methods(training)]
     if training.n > 1 and training.bytes_per_parameter > 2:
         casts = CAST_BYTES * training.parameters / memory_bandwidth
         seconds = training.times.during_backward(mean_seconds(training, 2)) + casts
         methods.append(Method(DDP_16_BITS, "", seconds, 1.0, casts, copies=1.5))
-    preferred = [gossip]
+    own = [allreduce._replace(name=GOSSIP, options="")]
+    preferred = own
     if training.n > training.machine.ranks_per_node:
-        four_bits = four_bit_method(training, memory_bandwidth)
-        methods.append(four_bits)
+        own = four_bit_methods(training, memory_bandwidth, delayed_part)
         # Rounding that gains no time is not worth its error.
-        preferred = [method for method in (gossip, four_bits) if method.cost < best_ddp(methods).cost]
-    return sorted(methods, key=lambda method: method.cost / (MARGIN if method in preferred else 1))
+        preferred = [method for method in own if method.cost < best_ddp(methods).cost]
+    return sorted(own + methods, key=lambda method: method.cost / (MARGIN if method in preferred else 1))
 
 
 def best_ddp(methods: Iterable[Method]) -> Method:
@@ -116,30 +115,34 @@ def best_ddp(methods: Iterable[Method]) -> Method:
     return min((method for method in methods if method.name in (DDP, DDP_16_BITS)), key=lambda method: method.cost)
 
 
-def four_bit_method(training: Training, memory_bandwidth: float) -> Method:
-    """Return the mean gradient that is exact within a node, whose ranks each pack one slice for the other nodes."""
+def four_bit_methods(training: Training, memory_bandwidth: float, delayed_part: float | None) -> list[Method]:
+    """Return the 4-bit mean and gossip. Each rank of a node packs one slice of its exact mean for other nodes."""
     machine = training.machine
     nodes = math.ceil(training.n / machine.ranks_per_node)
     within = ring_allreduce_cost(machine.ranks_per_node, training.parameters, machine, training.bytes_per_parameter)
     between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.375 / 8)
-    kernels = KERNEL_BYTES[FOUR_BITS] * training.parameters / machine.ranks_per_node / memory_bandwidth
-    kernels += CHECK_BYTES * training.parameters / memory_bandwidth
-    host = host_seconds(training, FOUR_BITS)
+    kernels = (KERNEL_BYTES / machine.ranks_per_node + CHECK_BYTES) * training.parameters / memory_bandwidth
     idle = IDLE_SECONDS + IDLE_SECONDS_PER_PARAMETER * training.parameters
-    seconds = training.times.during_backward(max(within.seconds + between.seconds, host - idle)) + idle + kernels
+    exchange = max(within.seconds + between.seconds, host_seconds(training) - idle)
+    seconds = training.times.during_backward(exchange) + idle + kernels
     # Besides the buckets, a rank keeps sizes and errors for its slice, and the errors of the sums that it owns.
     copies = 1 + (4 + 2 / nodes) / machine.ranks_per_node / training.bytes_per_parameter
-    # The command line rounds between all ranks, which is the same only with one rank on each node.
-    options = "--algorithm allreduce --compression int4" if machine.ranks_per_node == 1 else ""
-    return Method(FOUR_BITS, options, seconds, 1.0, kernels, copies)
+    mean = Method(FOUR_BITS, "--algorithm mean", seconds, 1.0, kernels, copies)
+
+    kernels += LATE_BYTES * training.parameters / memory_bandwidth
+    late = training.times.overlapped(exchange) + idle + kernels
+    gossip = Method(GOSSIP, "", seconds, 1.0, kernels, copies + LATE_COPIES, late)
+    if delayed_part is not None:
+        gossip = gossip._replace(seconds=seconds + delayed_part * (late - seconds), delayed_seconds=None)
+    return [mean, gossip]
 
 
-def host_seconds(training: Training, method: str) -> float:
-    """Return the time that a method adds to a step on a GPU's host. No network can be faster."""
+def host_seconds(training: Training) -> float:
+    """Return the time that 4 bits add to a step on a GPU's host. No network can be faster."""
     ranks_per_node = training.machine.ranks_per_node
     # The ranks of a node form one stage, and more than 32 nodes form two.
     stages = 1 + (ranks_per_node > 1) + (training.n > 32 * ranks_per_node)
-    return HOST_SECONDS[method] + STAGE_SECONDS[method] * stages * training.parameters
+    return HOST_SECONDS + STAGE_SECONDS * stages * training.parameters
 
 
 def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
@@ -147,21 +150,6 @@ def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -
     width = bytes_per_parameter or training.bytes_per_parameter
     costs = (ring_allreduce_cost, tree_allreduce_cost)
     return min(cost(training.n, training.parameters, training.machine, width).seconds for cost in costs)
-
-
-def gossip_method(training: Training, memory_bandwidth: float, delayed_part: float | None) -> Method:
-    """Return adaptive gossip: with few bits between nodes, and on one node with its largest groups."""
-    times = training.times
-    if training.n <= training.machine.ranks_per_node:
-        return Method(GOSSIP, "", times.in_turn(mean_seconds(training)), STEPS[GOSSIP])
-    exchange = max(mean_seconds(training, FEW_BITS / 8), host_seconds(training, GOSSIP))
-    kernels = KERNEL_BYTES[GOSSIP] * training.parameters / memory_bandwidth
-    blocking = times.in_turn(exchange) + kernels
-    delayed = times.overlapped(exchange) + kernels
-    if delayed_part is None:
-        return Method(GOSSIP, "", blocking, STEPS[GOSSIP], kernels, GOSSIP_COPIES, delayed)
-    seconds = delayed_part * delayed + (1 - delayed_part) * blocking
-    return Method(GOSSIP, "", seconds, STEPS[GOSSIP], kernels, GOSSIP_COPIES)
 
 
 def specialized_methods(training: Training) -> Iterator[Method]:
@@ -176,4 +164,4 @@ def specialized_methods(training: Training) -> Iterator[Method]:
             f"--graph random_matching --algorithm adpsgd:rate={EXCHANGES_PER_STEP},gain=true --compression bf16 "
             "--data.sharding dynamic"
         )
-        yield Method("AD-PSGD", options, training.times.asynchronous(pair, 1), STEPS["AD-PSGD"])
+        yield Method("AD-PSGD", options, training.times.asynchronous(pair, 1), ASYNCHRONOUS_STEPS)

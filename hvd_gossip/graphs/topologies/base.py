@@ -102,13 +102,10 @@ class Topology(ABC):
     Attributes:
         name: the name or spec string of the graph.
         n: the number of replicas, at least 1.
-        is_allreduce: whether W is applied with an allreduce, which is never compressed.
 
     Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
     Parallel Stochastic Gradient Descent (2017), arXiv:1705.09056.
     """
-
-    is_allreduce = False
 
     def __init__(self, name: str, n: int) -> None:
         self.name = name

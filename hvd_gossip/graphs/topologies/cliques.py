@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-__all__ = ["Cliques", "Nodes", "cliques_of_edges", "cliques_of_labels"]
+__all__ = ["Cliques", "Nodes", "cliques_of_edges"]
 
 type Nodes = tuple[int, ...]
 """The node of each replica, or nothing if each replica counts as a node."""
@@ -42,12 +42,6 @@ class Cliques:
         """Return the replicas in the group of a replica, itself included, in ascending order."""
         label = self.labels[rank]
         return self.order[self.starts[label] : self.starts[label + 1]]
-
-
-def cliques_of_labels(labels: np.ndarray) -> Cliques | None:
-    """Return the groups of replicas with equal labels, or None if none has more than two members."""
-    cliques = Cliques(labels)
-    return cliques if cliques.largest > 2 else None
 
 
 def cliques_of_edges(n: int, rows: np.ndarray, columns: np.ndarray) -> Cliques | None:

@@ -9,7 +9,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology
-from hvd_gossip.graphs.topologies.cliques import Cliques, Nodes, cliques_of_labels
+from hvd_gossip.graphs.topologies.cliques import Cliques, Nodes
 from hvd_gossip.graphs.topologies.lattices import blocks_of
 
 __all__ = [
@@ -18,13 +18,9 @@ __all__ = [
     "Partition",
     "Permuted",
     "Shuffled",
-    "is_single_group",
     "is_sliced",
     "sliced_cliques",
 ]
-
-MAX_CLIQUE = 64
-"""A partition with a single group of more replicas is an allreduce, so that no rank connects to all others."""
 
 
 def is_sliced(topology: Topology, is_compressed: bool) -> bool:
@@ -40,19 +36,10 @@ def sliced_cliques(topology: Topology, is_compressed: bool, nodes: Nodes = ()) -
     if topology.lattice:
         return blocks_of(topology.lattice, nodes)
     cliques = topology.cliques
-    # Except in a partition, the results of 16-bit slices return in 32 bits, which saves nothing among three ranks.
-    if cliques and is_compressed and cliques.largest == 3 and not isinstance(topology, Partition):
+    # The results of 16-bit slices return in 32 bits, which saves nothing among three ranks.
+    if cliques and is_compressed and cliques.largest == 3:
         return None
     return cliques
-
-
-def is_single_group(topology: Topology) -> bool:
-    """Return whether a graph is a partition, of replicas or of their groups, that gives all replicas their mean."""
-    shares = np.full(topology.n, 1 / topology.n)
-    if isinstance(topology, GroupMeans):
-        shares = np.bincount(topology.groups) / topology.n
-        topology = topology.between
-    return isinstance(topology, Partition) and np.array_equal(topology.weights, shares)
 
 
 class Permuted(Topology):
@@ -236,12 +223,11 @@ class Hierarchical(Topology):
 
 
 class Partition(Topology):
-    r"""Disjoint groups whose members all get the mean of their group: `W[i, j] = m_j / sum_k m_k` within a group.
+    """Disjoint groups whose members are all connected. Averages that travel in slices build their communicators on it.
 
     Args:
         name: the name of the graph.
         groups: the group of each replica, int64 of shape [n].
-        masses: m, the weight of each replica in the mean of its group (default: 1 for all).
 
     Example:
         >>> row = Partition("two groups", np.array([0, 1, 0, 1, 1])).row(2)
@@ -249,39 +235,20 @@ class Partition(Topology):
         ([0], 0.5)
     """
 
-    def __init__(self, name: str, groups: np.ndarray, masses: np.ndarray | None = None) -> None:
+    def __init__(self, name: str, groups: np.ndarray) -> None:
         super().__init__(name, len(groups))
         self.groups = groups
-        masses = np.ones(self.n) if masses is None else masses
-        self.weights = masses / np.bincount(groups, masses)[groups]
         self._degrees = np.bincount(groups)[groups] - 1
-        is_large_group = self.n > MAX_CLIQUE and self._degrees[0] == self.n - 1
-        self.is_allreduce = bool(is_large_group and masses.min() == masses.max())
 
     def row(self, rank: int) -> Row:
         self.check_rank(rank)
         members = np.flatnonzero(self.groups == self.groups[rank])
         others = members[members != rank]
-        return Row(float(self.weights[rank]), others, self.weights[others], others)
+        return Row(1 / len(members), others, np.full(len(others), 1 / len(members)), others)
 
     @property
     def edge_key(self) -> Hashable:
         return ("partition", self.groups.tobytes())
-
-    def matrix(self) -> scipy.sparse.csr_array:
-        members = scipy.sparse.csr_array((np.ones(self.n), (np.arange(self.n), self.groups)))
-        matrix = scipy.sparse.csr_array(members @ members.T.multiply(self.weights))
-        matrix.sort_indices()
-        return matrix
-
-    def max_nnz(self) -> int:
-        return int(self._degrees.sum()) + self.n
-
-    def _find_cliques(self) -> Cliques | None:
-        return cliques_of_labels(self.groups)
-
-    def _find_lattice(self) -> None:
-        """Return None: even a single group takes one mean for all of its members."""
 
     def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
         return self._degrees[ranks]
@@ -311,8 +278,6 @@ class GroupMeans(Topology):
     def __init__(self, name: str, between: Topology, groups: np.ndarray) -> None:
         super().__init__(name, len(groups))
         self.between, self.groups, self._sizes = between, groups, np.bincount(groups)
-        if isinstance(between, Partition) and between.n > MAX_CLIQUE:
-            self.is_allreduce = np.array_equal(between.weights, self._sizes / self.n)
 
     @cached_property
     def owners(self) -> Topology:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 from typing import cast
 
 import numpy as np
@@ -11,15 +11,13 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.graphs import Topology
-from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.graphs.topologies.lattices import Lattice
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
-from hvd_gossip.mixing.kernels.updates import subtract
-from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
+from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, rounded, weighted_average
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
 
-__all__ = ["BlockAverage", "CliqueAverage", "FloatFormat", "MeanInPlace", "WireFormat", "returned_dtype"]
+__all__ = ["BlockAverage", "CliqueAverage", "FloatFormat", "WireFormat", "returned_dtype"]
 
 
 class WireFormat(ABC):
@@ -59,37 +57,10 @@ class WireFormat(ABC):
             out.copy_(result)
 
 
-class MeanInPlace(WireFormat):
-    """Values travel unchanged, and their mean arrives where they were. See `CliqueAverage` for the same arithmetic.
-
-    Args:
-        weights: of the members.
-        place: the index of this rank among them.
-    """
-
-    is_in_place = True
-
-    def __init__(self, weights: Sequence[float], place: int) -> None:
-        self._mean = WeightedMean(weights)
-        self._place = place
-
-    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        terms = list(parts.unbind())
-        spare = terms[self._place]
-        terms[self._place] = own
-        if self._place < 2:
-            # The first step of the running mean reads the own values before it writes them.
-            self._mean.compute(own, terms)
-        else:
-            self._mean.compute(spare, terms)
-            own.copy_(spare)
-        return own
-
-
-def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
+def returned_dtype(dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
     """Return the dtype in which the owner of a slice returns its results to the members of its clique."""
     sent = sent_dtype(dtype, compression)
-    if sent == dtype.to_real() or isinstance(topology, Partition):
+    if sent == dtype.to_real():
         return sent
     # Rounded corrections would not add up to zero, and so would move the mean of the replicas.
     return accumulation_dtype(dtype.to_real())
@@ -110,10 +81,7 @@ class FloatFormat(WireFormat):
     Attributes:
         members: as given.
         place: the index of `replica` among them.
-        weights: of the members if all get the same mean, and otherwise None.
     """
-
-    weights: list[float] | None = None
 
     def __init__(self, topology: Topology, members: list[int], replica: int, compression: torch.dtype | None) -> None:
         self.members = members
@@ -123,7 +91,7 @@ class FloatFormat(WireFormat):
 
     def returned_dtype(self, dtype: torch.dtype) -> torch.dtype:
         """Return the dtype of the results for vectors of `dtype`."""
-        return returned_dtype(self._topology, dtype, self._compression)
+        return returned_dtype(dtype, self._compression)
 
     def encode(self, values: Tensor) -> Tensor:
         return rounded(values, sent_dtype(values.dtype, self._compression))
@@ -166,8 +134,7 @@ class BlockAverage(FloatFormat):
 class CliqueAverage(FloatFormat):
     """The wire format of a clique.
 
-    In a `Partition` the owner takes one mean for all. In other graphs it computes the row of each member as that member
-    would, so that results do not depend on the transport.
+    The owner computes the row of each member as that member would, so that results do not depend on the transport.
 
     Args:
         topology: W, which has cliques.
@@ -178,43 +145,10 @@ class CliqueAverage(FloatFormat):
     def __init__(self, topology: Topology, replica: int, compression: torch.dtype | None) -> None:
         assert topology.cliques
         super().__init__(topology, topology.cliques.members(replica).tolist(), replica, compression)
-        self.weights = topology.weights[self.members].tolist() if isinstance(topology, Partition) else None
-        self._mean = WeightedMean(self.weights) if self.weights else None
         self._rows: dict[Hashable, CompiledMeans | list[WeightedAverage]] = {}
 
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
         parts[self.place].copy_(own)
-        return self._compute(parts, dtype)
-
-    def _compute(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        if self._mean is None:
-            return self._compute_rows(parts, dtype)
-        terms = parts.to(dtype)
-        mean = terms.new_empty(terms.shape[1])
-        self._mean.compute(mean, terms.unbind())
-        if parts.dtype == dtype:
-            return mean
-        corrections = subtract(mean, terms, out=terms)
-        return rounded(corrections.view(-1), parts.dtype).view(parts.shape)
-
-    def mix_in_memory(self, vectors: Sequence[Tensor], outs: Mapping[int, Tensor]) -> None:
-        """Do all steps at once in a `Partition` whose vectors this rank can read.
-
-        Args:
-            vectors: the real values of each member.
-            outs: where averages are written, by the place of their member; they may be its values.
-        """
-        assert self._mean
-        sent = sent_dtype(vectors[0].dtype, self._compression)
-        if sent == vectors[0].dtype:
-            results = torch.empty_like(vectors[0])
-            self._mean.compute(results, vectors)
-        else:
-            results = self._compute(torch.stack([rounded(vector, sent) for vector in vectors]), vectors[0].dtype)
-        for place, out in outs.items():
-            self.apply(out, vectors[place], results if results.dim() == 1 else results[place])
-
-    def _compute_rows(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
         results = torch.empty_like(parts, dtype=dtype)
         if (key := (parts.dtype, dtype, parts.device)) not in self._rows:
             averages = [weighted_average(self._topology.row(member), parts.dtype) for member in self.members]

@@ -5,21 +5,13 @@ from __future__ import annotations
 import triton
 import triton.language as tl
 
-from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.mixing.kernels.gpu_tiles import (
-    BLOCK,
-    INFINITE,
-    MAGNITUDE,
-    address_of,
-    bits_of,
     factor_of,
     find_segment,
-    float_of,
     from_bfloat16,
     launch,
     length_of,
     load_values,
-    magnitude_of,
     root_of,
     rows_of,
     store_values,
@@ -27,9 +19,6 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
 )
 
 __all__ = ["launch"]
-
-KNEE = tl.constexpr(updates.KNEE)
-SIGNS = tl.constexpr(updates.SIGNS)
 
 
 @triton.jit(do_not_specialize=["count"])
@@ -71,16 +60,3 @@ def correct_momenta_kernel(table, count, kind: tl.constexpr):
         )
         change = factor_of(segment) * tl.where(before == after, 0.0, before - after) * roots
         store_values(segment, 0, row, at, length, load_values(segment, 0, row, at, length, kind) + change, kind)
-
-
-@triton.jit(do_not_specialize=["count"])
-def sum_blocks_kernel(table, count, kind: tl.constexpr):
-    segment, length, blocks, at = find_segment(table, count)
-    signs = (tl.full((1, BLOCK), SIGNS, tl.int64) >> tl.arange(0, BLOCK)[None, :]).to(tl.int32) << 31
-    for row in range(rows_of(segment)):
-        values = load_values(segment, 0, row, at, length, kind)
-        bits = magnitude_of(values)
-        bent = (bits - KNEE).to(tl.float32) * (1 / 8192) + 1024
-        bits = tl.where((bits > KNEE) & (bits <= INFINITE), bits_of(bent), bits)
-        terms = float_of(bits ^ (bits_of(values) & ~MAGNITUDE) ^ signs)
-        tl.store(address_of(segment, 1, row, tl.float32) + blocks, tl.sum(terms, 1)[:, None], blocks * BLOCK < length)

@@ -10,7 +10,7 @@ import os
 import struct
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, lru_cache
 from importlib import import_module
@@ -18,7 +18,6 @@ from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -36,8 +35,8 @@ __all__ = [
     "PIECE_BLOCKS",
     "TILE_BLOCKS",
     "Kernels",
-    "Segment",
     "Spans",
+    "column_of",
     "count_blocks",
     "fill_table",
     "pieces",
@@ -59,23 +58,6 @@ CACHE_VARIABLE = "TRITON_CACHE_DIR"
 
 Example = Callable[[torch.device, torch.dtype], Sequence[Tensor]]
 _trial_lock = threading.RLock()
-
-
-class Segment(NamedTuple):
-    """The tensors that a kernel reads and writes together.
-
-    Attributes:
-        tensors: the first one has the dtype of the values. If there are several rows, each tensor is a matrix with
-            contiguous rows, or a vector that all rows share. Otherwise it only has to fill one range of memory.
-        length: the number of values in a row.
-        rows: their number.
-        factor: a number whose meaning depends on the kernel.
-    """
-
-    tensors: Sequence[Tensor | None]
-    length: int
-    rows: int = 1
-    factor: float = 0.0
 
 
 class Spans:
@@ -182,17 +164,13 @@ class Kernels:
             return True
         return values.is_cpu and values.dtype == torch.float32 and self.library is not None
 
-    def run(self, name: str, segments: Iterable[Segment], *scalars: float) -> None:
-        """Run a kernel on segments whose first tensors it supports."""
-        by_kind: dict[tuple[torch.device, torch.dtype], list[Segment]] = {}
-        for segment in segments:
-            values = segment.tensors[0]
-            assert values is not None
-            if segment.length:
-                by_kind.setdefault((values.device, values.dtype), []).append(segment)
-        for (device, dtype), group in by_kind.items():
-            table, tiles = build_table(group)
-            self._launch(name, table, tiles, device, dtype, scalars)
+    def run(
+        self, name: str, tensors: Sequence[Tensor | None], length: int, rows: int, factor: float, *scalars: float
+    ) -> None:
+        """Run a kernel on one segment of `fill_table`. Tensors are matrices with contiguous rows, or shared vectors."""
+        assert tensors[0] is not None
+        columns = [Column(0) if tensor is None else column_of(tensor) for tensor in tensors]
+        self.run_table(name, tensors[0], fill_table(columns, np.array([length]), rows, factor), *scalars)
 
     def split(self, values: TensorList, where: Mask, fits: Mask) -> tuple[list[tuple[Tensor, np.ndarray]], list[int]]:
         """Divide the selected tensors between the kernels and PyTorch's operators.
@@ -217,27 +195,19 @@ class Kernels:
 
     def run_table(self, name: str, like: Tensor, table: np.ndarray, *scalars: float) -> None:
         """Run a kernel on rows of `fill_table`, whose values have the dtype and the device of `like`."""
-        tiles = 0
-        if self.triton(like.device, like.dtype):
+        table = table[table[:, 0] > 0]
+        if not table.size:
+            return
+        if module := self.triton(like.device, like.dtype):
             # Each program of a GPU searches the table for its tile.
-            table = table[table[:, 0] > 0]
             counts = -(-table[:, 0] // (TILE_BLOCKS * BLOCK))
             table[:, 2] = counts.cumsum() - counts
-            tiles = sum(counts.tolist())
-        if table.size:
-            self._launch(name, table.tobytes(), tiles, like.device, like.dtype, scalars)
-
-    def _launch(
-        self, name: str, table: bytes, tiles: int, device: torch.device, dtype: torch.dtype, scalars: Sequence[float]
-    ) -> None:
-        count = len(table) // ENTRY.size
-        if module := self.triton(device, dtype):
-            entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), device)
+            entries = accelerator.to_device(torch.from_numpy(table.ravel()), like.device)
             kernel = getattr(module, f"{name}_kernel")
-            module.launch(kernel, tiles, entries, count, *scalars, kind=GPU_DTYPES.index(dtype))
+            module.launch(kernel, int(counts.sum()), entries, len(table), *scalars, kind=GPU_DTYPES.index(like.dtype))
         else:
             arguments = [ctypes.c_float(scalar) if isinstance(scalar, float) else scalar for scalar in scalars]
-            getattr(self.library, name)(table, count, *arguments)
+            getattr(self.library, name)(table.tobytes(), len(table), *arguments)
 
 
 @lru_cache(maxsize=CACHE_SIZE)
@@ -268,26 +238,19 @@ def has_triton(device: torch.device) -> bool:
     return device.type == "cuda" and bool(torch.version.cuda or torch.version.hip) and find_spec("triton") is not None
 
 
-def build_table(segments: Sequence[Segment]) -> tuple[bytes, int]:
-    """Return the table of some segments, and the number of their tiles."""
-    entries = []
-    tiles = 0
-    for tensors, length, rows, factor in segments:
-        places = [0] * (2 * MAX_TENSORS)
-        for index, tensor in enumerate(tensors):
-            if tensor is not None:
-                places[2 * index] = tensor.data_ptr()
-                if rows > 1 and tensor.dim() > 1:
-                    places[2 * index + 1] = tensor.stride(0) * tensor.itemsize
-        entries.append(ENTRY.pack(length, rows, tiles, factor, *places))
-        tiles += -(-length // (TILE_BLOCKS * BLOCK))
-    return b"".join(entries), tiles
+def column_of(tensor: Tensor, indices: np.ndarray | int = 0) -> Column:
+    """Return the addresses of some indices in a vector, or in the rows of a matrix."""
+    row_bytes = tensor.stride(0) * tensor.itemsize if tensor.ndim > 1 else 0
+    return Column(tensor.data_ptr() + indices * tensor.itemsize, row_bytes)
 
 
 def fill_table(
     columns: Sequence[Column], lengths: np.ndarray, rows: np.ndarray | int, factors: np.ndarray | float = 0.0
 ) -> np.ndarray:
-    """Return a table for `Kernels.run_table`, given the fields of `Segment` for all segments at once."""
+    """Return a table for `Kernels.run_table`. A *segment* has the tensors that a kernel reads and writes together.
+
+    Each segment has some rows of a length, and a factor whose meaning depends on the kernel.
+    """
     table = np.zeros((len(lengths), ENTRY.size // 8), np.int64)
     table[:, 0] = lengths
     table[:, 1] = rows

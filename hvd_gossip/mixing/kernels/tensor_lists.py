@@ -97,7 +97,6 @@ class Forms:
         self.itemsizes = np.array([dtype.itemsize for dtype in dtypes], np.int64)
         self.lengths = np.array(list(map(math.prod, shapes)), np.int64) * (1 + self.is_complex)
         self.empty = indices_of(self.lengths == 0)
-        self.max_length = int(self.lengths.max(initial=0))
         self.layouts = np.array(list(map(layout_of, shapes, strides)), np.int64)
         self.rows = np.array([shape[0] if shape else 1 for shape in shapes], np.int64)
         self.row_bytes = np.array([stride[0] if stride else 0 for stride in strides], np.int64) * self.itemsizes

@@ -10,18 +10,12 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
-from hvd_gossip.mixing.kernels.segments import BLOCK, Kernels, Segment, count_blocks, fill_table, pieces
+from hvd_gossip.mixing.kernels.segments import Kernels, fill_table
 from hvd_gossip.mixing.kernels.tensor_lists import DENSE, Mask, TensorList, elementwise, layout_of
-from hvd_gossip.utils import accelerator
 
-__all__ = ["Corrections", "correct_momenta", "lerp", "scale_updates", "subtract", "sum_blocks"]
-
-KNEE = 0x44800000
-"""The bits of 1024. Larger magnitudes count by their logarithm, so that they do not swamp the sum of their block."""
-SIGNS = 0x2545F4914F6CDD1D
+__all__ = ["Corrections", "correct_momenta", "lerp", "scale_updates", "subtract"]
 
 
 class Corrections(NamedTuple):
@@ -47,7 +41,7 @@ def lerp(start: Tensor, end: Tensor, weight: float | Tensor, out: Tensor | None 
     """Return `torch.lerp`, except that equal infinite values stay as they are."""
     out = torch.empty_like(start) if out is None else out
     if KERNELS.triton(out.device) and not isinstance(weight, Tensor) and (rows := common_rows(out, start, end)):
-        KERNELS.run("lerp", [Segment([out, start, end], out.numel() // rows, rows, weight)])
+        KERNELS.run("lerp", [out, start, end], out.numel() // rows, rows, weight)
         return out
     return torch.where(start == end, start, torch.lerp(start, end, weight), out=out)
 
@@ -110,30 +104,6 @@ def run_elementwise(
     return others
 
 
-def sum_blocks(values: Tensor) -> Tensor:
-    """Return a sum with mixed signs for each block of a real vector, or of each row of a matrix.
-
-    A change of any value changes its sum by about as much. Only a NaN makes the sum NaN.
-    """
-    length = values.shape[-1]
-    sums = values.new_empty(*values.shape[:-1], count_blocks(length), dtype=torch.float32)
-    rows = values.numel() // max(1, length)
-    if KERNELS.supports(values):
-        KERNELS.run("sum_blocks", [Segment([values, sums], length, rows)])
-        return sums
-    for at, place in pieces(length, 1):
-        part = values[..., at].float()
-        if KERNELS.supports(part):
-            KERNELS.run("sum_blocks", [Segment([part, sums[..., place]], part.shape[-1], rows)])
-            continue
-        blocks = F.pad(part, (0, -part.shape[-1] % BLOCK)).unflatten(-1, (-1, BLOCK))
-        bent = (blocks.abs().view(torch.int32) - KNEE) / 8192 + 1024
-        signs = torch.tensor([1.0 - 2 * (SIGNS >> index & 1) for index in range(BLOCK)], device="cpu")
-        terms = torch.where(blocks.abs() > 1024, bent.copysign(blocks), blocks)
-        sums[..., place] = terms.mul_(accelerator.to_device(signs, values.device)).sum(-1)
-    return sums
-
-
 @torch.no_grad()
 def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Tensor]:
     # With these numbers, no operation has to round.
@@ -142,7 +112,7 @@ def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Te
     scale_updates(TensorList([parameter]), TensorList([copy]), np.array([1.5]), 0.5)
     lists = [TensorList([tensor]) for tensor in (parameter, copy + 1, momentum, roots.square())]
     correct_momenta(Corrections(lists[0], lists[1], lists[2], lists[3], np.array([0.25])))
-    return [parameter, copy, momentum, sum_blocks(momentum), lerp(momentum, roots, 0.25)]
+    return [parameter, copy, momentum, lerp(momentum, roots, 0.25)]
 
 
 KERNELS = Kernels("hvd_gossip.mixing.kernels._updates", "hvd_gossip.mixing.kernels.gpu_updates", example)

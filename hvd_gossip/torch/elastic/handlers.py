@@ -123,10 +123,6 @@ class OptimizerStateHandler(StateDictHandler):
         if runner and (state := state_dict.get("hvd_gossip")):
             if not runner.algorithm.capabilities.shares_state:
                 state = without_own_state(state)
-            controller = runner.feedback.controller if runner.feedback else None
-            if controller and not controller.continues(state.get("feedback", {}).get("controller")):
-                # A job that has grown from one node to several should now send few bits.
-                del state["feedback"]
             state_dict = {**state_dict, "hvd_gossip": state}
         self.value.load_state_dict(state_dict)
 

@@ -16,7 +16,8 @@ from torch.compiler import is_dynamo_compiling
 from torch.utils.hooks import RemovableHandle
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
+from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.stall import SKIPPING
 from hvd_gossip.mean_gradients.agreement import Clipping, Intent
@@ -107,9 +108,9 @@ class BackwardPasses:
 
     def follow(self, method: Algorithm) -> None:
         """Hold the script to the rules of a method."""
-        self.is_shared = method.centralized
-        self.clips_mean = isinstance(method, MeanGradients)
-        self.is_lenient = self.clips_mean and not isinstance(method, Fallback)
+        self.is_shared = has_equal_replicas(method)
+        self.clips_mean = self.is_shared and isinstance(method, MeanGradients)
+        self.is_lenient = self.clips_mean
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Count the gradients of these parameters from now on. The passes so far still belong to the next step."""

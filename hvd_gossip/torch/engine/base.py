@@ -19,7 +19,7 @@ from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.balance.monitor import StepMonitor
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
-from hvd_gossip.comm.runtime.world import Resources
+from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients.agreement import Call
@@ -61,6 +61,8 @@ class Owner(Protocol):
     def user_optimizer(self) -> torch.optim.Optimizer: ...
     @property
     def gradient_probe(self) -> GradientProbe: ...
+    @property
+    def joining_ranks(self) -> World: ...
     def select_parameters(self) -> None: ...
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None: ...
     def synchronize_once(self) -> None: ...
@@ -198,6 +200,12 @@ class Engine(ABC):
 
     def wait_for_averages(self) -> None:
         """Wait for the averages that past steps have started, so that `traffic` has counted them."""
+
+    def finish_late_step(self) -> None:
+        """Wait for a late mean, and update the optimizer's state with it. A rank may call this alone."""
+
+    def show_common_model(self) -> None:
+        """Give the parameters the values of the model that all ranks have in common, if the method has one."""
 
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""

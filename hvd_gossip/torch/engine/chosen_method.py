@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.compatibility import is_named
 from hvd_gossip.algorithms.method_choice import (
     PRECEDENCE,
@@ -44,7 +43,7 @@ class Choice(NamedTuple):
         request = self.request._replace(is_script=False)
         if is_named(graph) or request.has_graph:
             return Choice(request, UNCORRECTED if self.continued == UNCORRECTED else GOSSIP_ON_GRAPH)
-        return Choice(request, self.continued if self.continued in (FEW_BITS, AdaptiveGroups.name) else None)
+        return Choice(request)
 
     def agreed(self, ranks: World, optimizer: torch.optim.Optimizer) -> Choice:
         """Return the choice of all ranks. If only some have loaded a state that gossips, all of them continue it.
@@ -52,8 +51,7 @@ class Choice(NamedTuple):
         Raises:
             ValueError: on every rank, if no state decides and only some ranks would gossip.
         """
-        algorithm = self.method(optimizer).algorithm
-        own = self.continued or (GOSSIP if algorithm.chooses_groups else stored_name(algorithm))
+        own = self.continued or stored_name(self.method(optimizer).algorithm)
         methods, continued = zip(*ranks.allgather((own, self.continued)), strict=True)
         gossips = [method == GOSSIP for method in methods]
         if not any(continued) and len(set(gossips)) > 1:

@@ -8,10 +8,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
+from hvd_gossip.torch.engine.deferred_clipping import DeferredClipping
 from hvd_gossip.torch.engine.non_finite import loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.utils.torch_internals import backward_loss
@@ -43,11 +43,13 @@ class GradientProbe:
     Attributes:
         loss: the magnitude of the loss of the next step, or None.
         first_clip: the first call that has clipped the complete gradient of the next step, or None.
+        deferred: the calls that gossip applies to the mean.
     """
 
     def __init__(self, parameters: OptimizerParameters, passes: BackwardPasses) -> None:
         self.loss: Tensor | None = None
         self.first_clip: Clip | None = None
+        self.deferred = DeferredClipping(parameters)
         self._parameters = parameters
         self._passes = passes
         self._has_clipped_early = False
@@ -56,12 +58,17 @@ class GradientProbe:
 
     def end_step(self) -> None:
         """Forget the clipping of a step."""
-        self.first_clip = None
+        self.forget_clipping()
         self._has_clipped_early = False
 
-    def take_loss(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the loss of the backward pass that is ending, if the optimizer needs it."""
-        if optimizer_kinds.normalizes(optimizer) and (loss := backward_loss()) is not None:
+    def forget_clipping(self) -> None:
+        """Forget the calls so far, because their gradient was incomplete or has been discarded."""
+        self.first_clip = None
+        self.deferred.forget()
+
+    def take_loss(self) -> None:
+        """Take the loss of the backward pass that is ending."""
+        if (loss := backward_loss()) is not None:
             # The mean over a batch without labels is NaN, but its gradient is zero.
             magnitude = loss.detach().abs().float().nan_to_num(0.0, torch.inf)
             # Accumulated gradients belong to the sum of their losses.
@@ -78,17 +85,19 @@ class GradientProbe:
         given = set(map(id, parameters))
         own = self.clipped_together()
         ids = {key for key, whole in zip(map(id, own), map(id, wholes_of(own)), strict=True) if whole in given}
-        if not ids:
-            return None
+        return Clip(ids, norm, limit) if ids and self.clips_whole_gradient() else None
+
+    def clips_whole_gradient(self) -> bool:
+        """Note a call that clips, and return whether it follows the last backward pass of the step."""
         passes = self._passes
         is_early = passes.are_incomplete and passes.stage is Stage.OWN
         # A script that has clipped only full groups clips early only for a short one, as at the end of an epoch.
         if is_early and self._full_group != passes.allowed:
             self._has_clipped_early = True
-            return None
+            return False
         if not self._has_clipped_early:
             self._full_group = passes.allowed
-        return Clip(ids, norm, limit)
+        return True
 
     def clipped_together(self) -> Sequence[Tensor]:
         """Return the parameters whose gradients all replicas can clip by a common factor."""

@@ -25,7 +25,7 @@ __all__ = [
     "without_own_state",
 ]
 
-OWN_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed", "mean_gradients")
+OWN_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed", "mean_gradients", "ahead")
 """The entries of a runner's state that belong to the parameters of one rank."""
 
 Places = Mapping[int, Sequence[Any]]
@@ -69,10 +69,7 @@ def common_step_count(ranks: Sequence[Loaded], algorithm: Algorithm) -> int:
 
 def without_own_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the part of a runner's state that is valid on any rank, and for any shard."""
-    common = {key: value for key, value in state.items() if key not in OWN_STATE}
-    if "feedback" in common:
-        common["feedback"] = {**common["feedback"], "anchor": None, "source": None}
-    return common
+    return {key: value for key, value in state.items() if key not in OWN_STATE}
 
 
 def mark_as_mean(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -80,8 +77,7 @@ def mark_as_mean(state: Mapping[str, Any]) -> dict[str, Any]:
     marked = dict(state)
     if "writes" in state:
         marked["writes"] = {**state["writes"], "is_of_mean": True}
-    if "feedback" in state:
-        marked["feedback"] = {**state["feedback"], "source": None}
+    marked.pop("ahead", None)
     return marked
 
 

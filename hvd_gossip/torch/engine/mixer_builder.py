@@ -28,8 +28,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.graphs import Schedule, Topology, schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.graphs.registry import AUTO, DENSE, is_auto
+from hvd_gossip.graphs.registry import DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
 
 __all__ = ["MixerBuilder"]
@@ -51,11 +50,9 @@ class AutomaticGraph:
     def __init__(self, ranks: World, method: Algorithm, has_groups: bool, may_switch: bool) -> None:
         self._ranks = ranks
         self._size = ranks.size
-        self.name = automatic_graph(
-            DPSGD() if may_switch or method.chooses_groups else method, ranks.nodes(), has_groups
-        )
+        self.name = automatic_graph(DPSGD() if may_switch else method, ranks.nodes(), has_groups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
-        is_fixed = method.capabilities.streams or method.asynchronous or method.centralized or method.chooses_groups
+        is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
         self._is_fixed = is_fixed and not may_switch
         self._needs_meeting = self.name != DENSE and not self._is_fixed
 
@@ -151,13 +148,7 @@ class MixerBuilder:
         self.automatic = None
         if is_auto(graph):
             self.automatic = AutomaticGraph(self._ranks, self.algorithm, self._has_groups, self._may_switch)
-        self.graph = self._automatic_name() if self.automatic else graph
-
-    def _automatic_name(self) -> str:
-        """Return the spec string of the automatic graph, or "auto" while the algorithm may choose the groups."""
-        assert self.automatic
-        is_adaptive = self.algorithm.chooses_groups or (self._may_switch and self.algorithm.centralized)
-        return AUTO if is_adaptive else self.automatic.name
+        self.graph = self.automatic.name if self.automatic else graph
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
         """Return the ranks that graph and groups are meant for, which may have died since, and the size of groups."""
@@ -227,7 +218,8 @@ class MixerBuilder:
         self.algorithm = algorithm
         self._choose(graph)
         try:
-            self._ranks.attempt(lambda: use(self.schedule()))
+            if not algorithm.centralized:
+                self._ranks.attempt(lambda: use(self.schedule()))
         except ValueError:
             self.automatic, self.graph, self.algorithm = before
             raise
@@ -242,16 +234,15 @@ class MixerBuilder:
         if not self.automatic:
             return
         self.automatic.settle(step_count)
-        if (name := self._automatic_name()) != self.graph:
-            self._ranks.attempt(lambda: use(self._prepare(name)[0]))
+        if (name := self.automatic.name) != self.graph:
+            if not self.algorithm.centralized:
+                self._ranks.attempt(lambda: use(self._prepare(name)[0]))
             self.graph = name
             self.has_changed_graph = True
 
     def _prepare(self, graph: str | Topology | Schedule) -> tuple[Schedule, list[int]]:
         """Return the schedule that the algorithm mixes with, and the number of ranks in each group."""
         ranks = self._ranks
-        if is_auto(graph):
-            return GroupCycle(ranks.nodes()), [1] * ranks.size
         left, groups = self._remaining(graph)
 
         def prepare() -> Schedule:

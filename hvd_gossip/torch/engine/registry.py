@@ -37,6 +37,7 @@ __all__ = [
     "parameters_restored",
     "register_runner",
     "replacing",
+    "show_common_models",
 ]
 
 COLLECTED_EVERY = 4
@@ -97,6 +98,7 @@ def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:
         is_unused = dropped == ranks.size and not entry.has_recovered
         if runner and (is_unused or shared):
             runner.cancel_pending()
+            runner.show_common_model()
         if is_unused:
             entry.resources.release()
             entries.remove(entry)
@@ -136,6 +138,14 @@ def cancel_exchanges() -> None:
     """End all exchanges in the background: then parameters are those without overlap, and the newest."""
     for runner in active_runners():
         runner.cancel_pending()
+
+
+def show_common_models(model: nn.Module) -> None:
+    """Replace the parameters of a model that look ahead by those of the common model."""
+    parameters = set(map(id, model.parameters()))
+    for runner in [] if _is_restored else active_runners():
+        if parameters.issuperset(map(id, runner.parameters.wholes)):
+            runner.show_common_model()
 
 
 @contextmanager

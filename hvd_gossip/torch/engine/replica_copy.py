@@ -11,15 +11,15 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.kept_weights import find_tensors
-from hvd_gossip.algorithms.optimizer_state import is_averaged
+from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.allreduce import means_
+from hvd_gossip.comm.transport.allreduce import means_, sum_
 from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.torch_internals import tree_map
 
-__all__ = ["copy_replica", "merge_replicas"]
+__all__ = ["average_parameters", "copy_replica", "merge_replicas"]
 
 
 @torch.no_grad()
@@ -59,6 +59,20 @@ def merge_replicas(world: World, optimizer: Optimizer, parameters: Sequence[Tens
                 kept[str(name), position] = tensor
     tensors = [*parameters, *(kept[key] for key in common_keys(world, list(kept)))]
     means_(world, [tensor.data for tensor in tensors])
+
+
+@torch.no_grad()
+def average_parameters(world: World, parameters: Sequence[Tensor], is_counted: bool) -> None:
+    """Give all ranks the mean parameters of those ranks that are counted, if there are any."""
+    (count,) = world.allreduce_sum([is_counted], "compare its parameters")
+    are_same = world.are_same(checksums(parameters), "compare its parameters") if count else []
+    for parameter, is_same in zip(parameters, are_same, strict=False):
+        if not is_same:
+            mean = ReplicaMean(parameter.data)
+            if is_counted:
+                mean.add(parameter.data)
+            sum_(world, mean.total)
+            parameter.data.copy_(mean.result(count))
 
 
 def common_keys(world: World, keys: list[Any]) -> list[Any]:

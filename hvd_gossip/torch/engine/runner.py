@@ -10,11 +10,14 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.compatibility import is_named
+from hvd_gossip.algorithms.feedback.second_moments import remove_gains
+from hvd_gossip.algorithms.feedback.trained import Block
+from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.method_choice import Method, stored_name
+from hvd_gossip.algorithms.method_choice import WITH_EQUAL_REPLICAS, Method, stored_name
 from hvd_gossip.algorithms.notices import describe_method, missing_rule, warn_of_short_steps
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
@@ -31,7 +34,6 @@ from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
 from hvd_gossip.graphs import Schedule, Topology
-from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mean_gradients.tentative import copy_gradients
@@ -43,6 +45,7 @@ from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
+from hvd_gossip.torch.engine.mean.gossip import GossipEngine
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.mixing.asynchronous import AsynchronousEngine
 from hvd_gossip.torch.engine.mixing.engine import MixingEngine
@@ -58,8 +61,6 @@ from hvd_gossip.utils.timer import Blocked, timer
 __all__ = ["OptimizerRunner"]
 
 logger = get_logger(__name__)
-
-WITH_EQUAL_REPLICAS = (Allreduce.name, Fallback.name, MeanGradients.name)
 
 
 class OptimizerRunner:
@@ -126,6 +127,7 @@ class OptimizerRunner:
         self._number: int | None = None
         self._has_begun_step = False
         self._has_loaded_replica = False
+        self._loaded_gains: Mapping[str, Any] | None = None
         self._loaded: Mapping[str, Any] | None = None
         self._engines: dict[type[Engine], Engine] = {}
         self.parameters = OptimizerParameters(optimizer, names, self._world)
@@ -141,7 +143,7 @@ class OptimizerRunner:
         self._engines[type(self.engine)] = self.engine
         self._running = self.method
         self.awaits_first_step = self.engine.needs_all_ranks
-        watch_blocking_calls(self._joining_ranks)
+        watch_blocking_calls(self.joining_ranks)
         self.monitor = StepMonitor(self._obstacle_to_balancing())
         self._connect_monitor()
         self.is_idle = False
@@ -155,7 +157,7 @@ class OptimizerRunner:
 
     def _connect_monitor(self) -> None:
         with self.resources.collect():
-            self.monitor.connect(WorldMaxima(self._joining_ranks))
+            self.monitor.connect(WorldMaxima(self.joining_ranks))
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or name == "engine":
@@ -175,7 +177,8 @@ class OptimizerRunner:
             with Blocked():
                 result = self._take_step(partial(timer.compute, update), closure)
                 first = next(iter(self.parameters.tensors), None)
-                self.monitor.end_step(first, not self.is_idle, self.algorithm.centralized, self.method.shares_clipping)
+                waits_for_all = has_equal_replicas(self.algorithm)
+                self.monitor.end_step(first, not self.is_idle, waits_for_all, self.method.shares_clipping)
         return loss if closure is None else result
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
@@ -200,6 +203,9 @@ class OptimizerRunner:
             self._settle()
         self._follow_method()
         self._loaded = None
+        if self._loaded_gains and self.algorithm.centralized:
+            remove_gains([Block(self.optimizer)], self._loaded_gains)
+        self._loaded_gains = None
         if self.awaits_first_step:
             if not self.algorithm.asynchronous:
                 # The script may have broadcast the parameters since it wrapped the optimizer.
@@ -259,11 +265,11 @@ class OptimizerRunner:
             # The script may have set `normalizes_gradients` since it wrapped the optimizer.
             self._choose_method()
         # Clipping between two passes belongs to a part of the gradient.
-        self.gradient_probe.first_clip = None
+        self.gradient_probe.forget_clipping()
         if self._running == self.method:
             self.engine.after_backward()
-        elif self.method.has_feedback:
-            self.gradient_probe.take_loss(self.optimizer)
+        elif self.method.has_feedback or self.method.may_delay:
+            self.gradient_probe.take_loss()
 
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:
         """Do what comes before this rank's gradients are used, or are exchanged and enter an algorithm's state."""
@@ -302,7 +308,7 @@ class OptimizerRunner:
     def discard_gradients(self) -> None:
         """Note that the script resets the gradients."""
         self.backward_passes.discard()
-        self.gradient_probe.first_clip = None
+        self.gradient_probe.forget_clipping()
         self.engine.discard()
 
     # Ranks without data
@@ -310,7 +316,7 @@ class OptimizerRunner:
     def register_for_join(self) -> None:
         """Let this rank take the others' steps after it has joined. Call this once all ranks have their runner."""
         if self.awaits_first_step:
-            self._number = register_steps(self, self._joining_ranks)
+            self._number = register_steps(self, self.joining_ranks)
 
     def finish_steps_of_others(self) -> None:
         """Before `set_graph`, take the steps that ranks with more data have yet to take on the old graph."""
@@ -320,7 +326,7 @@ class OptimizerRunner:
             return
         serve_until_all_join(coordinator_of(global_process_set))
         # A rank that has called `join` instead has been released too, and must not go on unnoticed.
-        self._joining_ranks.barrier("call optimizer.set_graph", kind="set_graph")
+        self.joining_ranks.barrier("call optimizer.set_graph", kind="set_graph")
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks. What is left of an incomplete accumulation stays as it is."""
@@ -397,7 +403,7 @@ class OptimizerRunner:
 
     def _check_optimizer(self, method: Method) -> None:
         """Check that a method with a graph has a rule for the optimizer. A script may declare one until it steps."""
-        needs_rule = self._world.size > 1 and method.algorithm.uses_gain and not method.algorithm.chooses_groups
+        needs_rule = self._world.size > 1 and method.algorithm.uses_gain
         if needs_rule and (problem := missing_rule(self.user_optimizer)):
             raise collective_error(problem)
 
@@ -411,7 +417,7 @@ class OptimizerRunner:
 
     def _engine_class_for(self, method: Algorithm) -> type[Engine]:
         if isinstance(method, MeanGradients):
-            return MeanEngine
+            return GossipEngine if isinstance(method, Gossip) and self._world.size > 1 else MeanEngine
         return AsynchronousEngine if method.asynchronous else MixingEngine
 
     @property
@@ -443,17 +449,7 @@ class OptimizerRunner:
     def describe(self) -> str:
         """Return the start-up line."""
         graph = self.engine.mixer.schedule.name if uses_graph(self.algorithm) else None
-        text = describe_method(self.method, self.user_optimizer, graph, self._world.spans_nodes)
-        request = self._choice.request
-        if (
-            request.is_open
-            and self.algorithm.chooses_groups
-            and request.spans_nodes
-            and not is_auto(request.compression)
-        ):
-            # Horovod's examples pass `Compression.none`.
-            text += "; without the argument compression, it would send fewer bits between nodes"
-        return text
+        return describe_method(self.method, self.user_optimizer, graph, self._world.spans_nodes)
 
     def name_method(self) -> None:
         """Print the start-up line if it is due."""
@@ -468,6 +464,8 @@ class OptimizerRunner:
         state = self.engine.state_dict()
         if self._running != self.method and self._loaded:
             state = {"algorithm": None, **self._loaded}
+        elif self._loaded_gains and self.algorithm.centralized:
+            state["feedback"] = self._loaded_gains
         # The script may have set `normalizes_gradients` since the method was chosen.
         method = stored_name(self._choice.method(self.user_optimizer).algorithm)
         state |= {"step_count": self.step_count, "epoch": self.epoch, "method": method}
@@ -478,7 +476,6 @@ class OptimizerRunner:
         """Continue where `state_dict` was taken. A rank may call this alone, so the engine changes only in a step."""
         self.engine.load_state_dict(state)
         self._load_counters(state)
-        self._has_loaded_replica = self.step_count > 0 and state.get("method") not in WITH_EQUAL_REPLICAS
         self.backward_passes.reset(Stage.OWN)
         self.skipped_steps = 0
         self._choice = self._choice.with_state(upgrade_counters(state))
@@ -488,6 +485,10 @@ class OptimizerRunner:
         else:
             self._choice = self._choice.with_graph(self.mixers.graph)
         self._choose_method()
+        # Gossip knows its own replicas.
+        is_replica = upgrade_counters(state).get("method") not in (*WITH_EQUAL_REPLICAS, self.algorithm.name)
+        self._has_loaded_replica = self.step_count > 0 and is_replica
+        self._loaded_gains = state.get("feedback")
         self.parameters.load_state_dict(state)
         self.graph_progress.load_state_dict(state)
 
@@ -534,9 +535,15 @@ class OptimizerRunner:
     @property
     def shares_gradients(self) -> bool:
         """Whether several ranks step with the same gradient."""
-        return self.algorithm.centralized or self.engine.shares_gradients
+        return has_equal_replicas(self.algorithm) or self.engine.shares_gradients
 
     @property
-    def _joining_ranks(self) -> World:
+    def defers_clipping(self) -> bool:
+        """Whether PyTorch's clipping functions leave their work to the step, since the mean has yet to be taken."""
+        is_current = not self.backward_passes.is_superseded
+        return isinstance(self.algorithm, Gossip) and is_current and not self.gradient_probe.deferred.has_mean
+
+    @property
+    def joining_ranks(self) -> World:
         """The ranks that have to step with this one after they have called `join`."""
         return self._world

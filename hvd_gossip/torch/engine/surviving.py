@@ -50,14 +50,15 @@ class SurvivingRunner(OptimizerRunner):
         announce_step(self._number, self.step_count + 1)
         recovery = self._world.recovery
         assert recovery is not None
-        if self.shares_gradients and self.step_count < self.rejoin_step:
+        shares_gradients = self.shares_gradients or self.algorithm.centralized
+        if shares_gradients and self.step_count < self.rejoin_step:
             # This replica is the most advanced one already.
             self.step_count += 1
             return None
 
         def update_unless_failed(*arguments: Closure) -> Any:
             # A gradient that was not averaged everywhere would let equal replicas part.
-            return None if recovery.has_failed and self.shares_gradients else update(*arguments)
+            return None if recovery.has_failed and shares_gradients else update(*arguments)
 
         result = super()._take_step(update_unless_failed, closure)
         recovery.repair()
@@ -86,6 +87,7 @@ class SurvivingRunner(OptimizerRunner):
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
         if self._running.algorithm.centralized:
+            self.engine.show_common_model()
             copy_replica(self._world, self.optimizer, self.parameters.tensors, steps.index(max(steps)))
         traffic = self.traffic
         # The communicators of a closed engine still contain the dead rank.

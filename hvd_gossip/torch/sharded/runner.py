@@ -16,10 +16,11 @@ from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Take
 from hvd_gossip.algorithms.feedback.trained import Trained
+from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
-from hvd_gossip.mean_gradients.agreement import Call, Intent
+from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.background_means import BackgroundMeans
@@ -30,13 +31,15 @@ from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
+from hvd_gossip.torch.engine.mean.gossip import GossipEngine
+from hvd_gossip.torch.engine.mean.reports import Report
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.local_view import LocalView, Shard, local_view
-from hvd_gossip.torch.sharded.mesh import Sharding
+from hvd_gossip.torch.sharded.mesh import Sharding, is_sharded
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -44,7 +47,7 @@ __all__ = ["ShardedRunner"]
 
 
 class ShardedMeasurements(Measurements):
-    """Measures whole replicas, so that all shards get the same gains and the same groups.
+    """Measures whole replicas, so that all shards get the same gains.
 
     Each rank samples those coordinates of the whole parameters that lie in its shards, and leaves zeros for the others.
     A sum over the replica then gives each of its ranks the samples that an unsharded replica would have taken.
@@ -103,7 +106,7 @@ class ShardedFeedback(RankFeedback):
         return ShardedMeasurements(self._sharding, means, is_asynchronous)
 
     def _start_sum(self, measurement: Measurement) -> None:
-        if self.needs_loss and measurement.epsilons:
+        if self.caps_gain and measurement.epsilons:
             # Each shard has its own batch, but all of them have to take the same decisions.
             mesh = self._sharding.mesh
             total = torch.zeros((), device=mesh.device_type)
@@ -186,16 +189,31 @@ class ShardedMeanEngine(MeanEngine):
         if count:
             super()._refuse(next(filter(None, ranks.allgather(mistake))))
 
-    @torch.no_grad()
-    def _agree(self) -> bool:
-        updates = super()._agree()
+    def _meet(self, agreement: Agreement, optimizer: Any) -> bool:
+        updates = super()._meet(agreement, optimizer)
         # Each shard has rounded the plain gradients along with other neighbors.
-        if self.agreement and self.feedback.bits:
+        if self.bits:
             self._runner.average_plain_gradients()
         return updates
 
 
-ENGINES: dict[type[Engine], type[Engine]] = {MixingEngine: ShardedMixingEngine, MeanEngine: ShardedMeanEngine}
+class ShardedGossipEngine(GossipEngine, ShardedMeanEngine):
+    _runner: ShardedRunner
+
+    def _receive(self, report: Report) -> None:
+        super()._receive(report)
+        if self.bits:
+            self._runner.average_plain_gradients([copy for copy in self._common if not is_sharded(copy)])
+
+    def _local_parts(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        return [Shard(tensor) if is_sharded(tensor) else tensor for tensor in tensors]
+
+
+ENGINES: dict[type[Engine], type[Engine]] = {
+    MixingEngine: ShardedMixingEngine,
+    MeanEngine: ShardedMeanEngine,
+    GossipEngine: ShardedGossipEngine,
+}
 
 
 class ShardedRunner(OptimizerRunner):
@@ -230,7 +248,7 @@ class ShardedRunner(OptimizerRunner):
         # The view has lists of its own, and the other shards would not follow.
         self.parameters.sorts_new_groups = False
         # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
-        self.backward_passes.allows_discarding = choice.request.is_open or not mixers.algorithm.centralized
+        self.backward_passes.allows_discarding = choice.request.is_open or not has_equal_replicas(mixers.algorithm)
         # Passes in which FSDP does not synchronize are not counted, so no group may ever be complete.
         self.backward_passes.warnings.expects_mean = True
         self.names_method &= sharding.mesh.get_local_rank() == 0
@@ -244,7 +262,7 @@ class ShardedRunner(OptimizerRunner):
         return ShardedProbe(self.sharding, self.parameters, self.backward_passes)
 
     @property
-    def _joining_ranks(self) -> World:
+    def joining_ranks(self) -> World:
         return world.current()
 
     def _obstacle_to_balancing(self) -> Obstacle:
@@ -266,13 +284,13 @@ class ShardedRunner(OptimizerRunner):
         self.average_plain_gradients()
         super().inspect_gradients(are_exchanged, state)
 
-    def average_plain_gradients(self) -> None:
-        """FSDP ignores plain parameters, so their copies within a replica would drift apart."""
-        if self._plain_gradients:
-            for buffer in self._plain_gradients.gather():
+    def average_plain_gradients(self, tensors: Sequence[Tensor] = ()) -> None:
+        """FSDP ignores plain parameters, so they would drift apart within a replica. Tensors can stand in for them."""
+        if gradients := FlatGradients(tensors) if tensors else self._plain_gradients:
+            for buffer in gradients.gather():
                 dist.all_reduce(buffer, group=self.sharding.mesh.get_group())
                 buffer.div_(self.sharding.mesh.size())
-            self._plain_gradients.scatter()
+            gradients.scatter()
 
     @property
     def shard(self) -> list[int]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from hvd_gossip.algorithms.allreduce import Allreduce
 from hvd_gossip.algorithms.compatibility import Options, runs_in_background
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.graphs.analysis.machine import Link
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
@@ -24,22 +25,20 @@ def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
     can = sim.requested_algorithm.capabilities
     in_background = runs_in_background(sim.requested_algorithm, Options(overlap=config.overlap))
     is_later = in_background and can.averages_later
-    # Gossip decides in each step whether its average blocks.
-    starts_delayed = in_background and sim.requested_algorithm.chooses_groups
     # Stale gradients have no other purpose than overlap, so they are timed that way even without the option.
     is_delayed = can.mixes_copy and can.mixes_parameters
     clock = StepClock(
         sim.mixer,
         *clock_model(config, sim.n),
         COMPRESSION_DTYPES.get(config.compression),
-        is_hidden=is_delayed or (in_background and not (is_later or starts_delayed)),
+        is_hidden=is_delayed or (in_background and not is_later),
         delay=int(is_delayed),
         scale=scale_of(sim, config),
         averages_later=is_later,
-        starts_delayed=starts_delayed,
         # Ranks that may die average only in the step.
         during_backward=isinstance(sim.requested_algorithm, Allreduce) and not config.failures,
         during_forward=can.overlaps_forward and not can.overlaps_backward,
+        begins_in_nodes=isinstance(sim.requested_algorithm, Gossip),
     )
     sim.mixer = clock.mixer
     return clock

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.tasks.validation import fixed_subset
@@ -55,7 +56,7 @@ class LabelWeights:
         self._group = group
         self._replicas = setup.config.n or 1
         self._is_used = setup.counts_labels and setup.conventions.weighs_labels and self._replicas > 1
-        self._is_exact = setup.algorithm.centralized and setup.config.on_failure == "abort"
+        self._is_exact = has_equal_replicas(setup.algorithm) and setup.config.on_failure == "abort"
         self._estimate = [0, 0]
         if self._is_used and not self._is_exact:
             self._estimate = self._total(group.run_collectively(lambda: count_fixed_samples(setup, group)))

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.allreduce import MeanGradients
+from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
 from hvd_gossip.balance.monitor import REMEDIES, Remedy
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
@@ -106,7 +107,7 @@ class MPIBackend(Backend):
         make_buffers_resizable(self.model)
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
-        if ranks.size > 1 and config.compression == "int4":
+        if ranks.size > 1 and config.compression == "int4" and has_equal_replicas(setup.algorithm):
             self.device_text += f"; allreduce in 4 bits by {self.optimizer.gossip.transport}"
         elif ranks.size > 1 and setup.algorithm.centralized and not isinstance(setup.algorithm, MeanGradients):
             self.allreduce_backend = "nccl" if self.optimizer.gossip.transport == "nccl" else config.allreduce_backend
@@ -285,6 +286,7 @@ class MPIBackend(Backend):
         if self._scaler.is_enabled() or self._setup.config.optimizer.clip_norm:
             self._unscale_clip_and_step()
         else:
+            self._keep_own_norm()
             self.optimizer.step()
         self._take_over()
 
@@ -304,16 +306,24 @@ class MPIBackend(Backend):
         self._scaler.unscale_(optimizer)
         if limit := self._setup.config.optimizer.clip_norm:
             self._clip(parameters, limit)
+        else:
+            self._keep_own_norm()
         with optimizer.skip_synchronize():
             self._scaler.step(optimizer)
         self._scaler.update()
 
     def _clip(self, parameters: list[nn.Parameter], limit: float) -> None:
         gossip = self.optimizer.gossip
-        if not gossip.shares_gradients:
+        if not gossip.algorithm.centralized:
             # Clipping must not cancel the weight of a batch.
             limit *= self._weight
         self._unclipped_norm = nn.utils.clip_grad_norm_(parameters, limit)
+
+    def _keep_own_norm(self) -> None:
+        """Take the norm that gossip logs. Its blocking steps replace the gradients with their mean."""
+        every = self._setup.config.log_every
+        if isinstance(self.stepper.algorithm, Gossip) and every and (self.position + 1) % every == 0:
+            self._unclipped_norm = self._gradient_norm()
 
     def _gradient_norm(self) -> Tensor | None:
         if self._unclipped_norm is not None:

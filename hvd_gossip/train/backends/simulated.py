@@ -11,8 +11,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.asynchronous.pace import Pace
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.resized import remaining_groups, resized
 from hvd_gossip.graphs.schedules import StaticSchedule
 from hvd_gossip.graphs.topologies.cayley import Circulant
@@ -74,7 +75,7 @@ class SimulatedBackend(Backend):
             n,
             simulated_optimizers(config, self.task, self.model, peak_of(config.lr, n)),
             self._step_loss(self.computation.loss, Tensor.backward),
-            graph=setup.schedule,
+            graph=AUTO if setup.algorithm.centralized else setup.schedule,
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES.get(config.compression),
             group_size=None if config.group_size is None else int(config.group_size),
@@ -104,7 +105,7 @@ class SimulatedBackend(Backend):
         self._saved_deaths: dict[str, Any] | None = None
         has_clock = config.clock != ClockConfig() and not setup.algorithm.asynchronous
         if isinstance(self.sim.mixer, FourBitMixer):
-            self.sim.mixer.place_on(tuple(self.nodes))
+            self.sim.mixer.place_on(tuple(self.nodes), begins_in_nodes=isinstance(setup.algorithm, Gossip))
         self._clock = attach_clock(self.sim, config) if has_clock else None
 
     def describe_method(self) -> str:
@@ -144,9 +145,7 @@ class SimulatedBackend(Backend):
             no_edges = StaticSchedule(Circulant("no edges", self.replicas, ()))
             mixer = self.sim.mixer
             # Shared squares and sketches are global means, which fail too.
-            is_coupled = algorithm.chooses_groups or (
-                algorithm.uses_gain and algorithm.capabilities.averages_every_step
-            )
+            is_coupled = algorithm.uses_gain and algorithm.capabilities.averages_every_step
             alone = IdentityMixer(self.replicas, Traffic()) if is_coupled else MatrixMixer(no_edges)
             self.sim.mixer = alone
             self._step_with(self.sim.step)
@@ -163,11 +162,7 @@ class SimulatedBackend(Backend):
         config, self._rows = self._setup.config, len(rows)
         self._numbers = [self._numbers[row] for row in rows]
         groups = remaining_groups(self._numbers, int(config.group_size or 1))
-        graph = self._setup.schedule
-        if self._setup.algorithm.chooses_groups:
-            graph = GroupCycle(self.nodes)
-        else:
-            graph = resized(graph, list(groups), check=self._setup.algorithm.prepare)
+        graph = resized(self._setup.schedule, list(groups), check=self._setup.algorithm.prepare)
         compression = COMPRESSION_DTYPES.get(config.compression)
         self.sim.keep(rows, build_mixer(self._setup.algorithm, graph, compression, list(groups.values())))
         self._shards.generators = [self._shards.generators[row] for row in rows]

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hvd_gossip.membership import link
-from hvd_gossip.migrations.runs import PARSER_TYPES, current_manifest, current_state
+from hvd_gossip.migrations.runs import PARSER_TYPES, continued_options, current_manifest, current_state
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.utils.files import digest, replace, write
@@ -329,7 +329,8 @@ class Checkpoints:
 
     def _check(self, manifest: Mapping[str, Any], place: Path, position: Position) -> None:
         """Check that a manifest is of this run, epoch and number of processes."""
-        size, digests, config = manifest["size"], manifest["digests"], manifest["config"]
+        size, digests = manifest["size"], manifest["digests"]
+        config = continued_options(manifest["config"], self.identity)
         # Ranks may have died since the run began: as many as then go on from what the others have saved.
         if not 0 < size <= self._size or len(digests) != size:
             raise ValueError(

@@ -232,8 +232,7 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     staleness = ""
     if pace := record.get("asynchrony"):
         staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "
-    names = {"group_size": "mean group size {:.3g}", "gain": "gain {:.3g}", "excess_loss": "excess loss {:.2g}"}
-    names |= {"bits": "{:.2g} bits", "delayed_part": "{:.0%} delayed"}
+    names = {"gain": "gain {:.3g}", "excess_loss": "excess loss {:.2g}", "delayed_part": "{:.0%} late"}
     measured = ", ".join(text.format(record[key]) for key, text in names.items() if key in record and key != name)
     measured += "  " if measured else ""
     speed = ""

@@ -20,8 +20,8 @@ from typing import IO, Any, NamedTuple
 import yaml
 from torch import nn
 
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
+from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
 from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.comm.runtime import job, mpi as MPI
 from hvd_gossip.graphs.registry import AUTO
@@ -61,7 +61,13 @@ PACKAGES = ("torch", "numpy", "mpi4py", "horovod")
 
 
 class MethodTraits(NamedTuple):
-    """What a report needs to know of an algorithm, whose code it may not have."""
+    """What a report needs to know of an algorithm, whose code it may not have.
+
+    Attributes:
+        centralized: whether its replicas are always equal.
+        has_graph: whether it averages on the graph of the run.
+        chooses_groups: whether it is gossip without a graph, under the name that about.json has for that.
+    """
 
     centralized: bool
     has_graph: bool
@@ -70,7 +76,7 @@ class MethodTraits(NamedTuple):
     @classmethod
     def of(cls, method: Algorithm) -> MethodTraits:
         """Return the traits of an algorithm."""
-        return cls(bool(method.centralized), uses_graph(method), bool(method.chooses_groups))
+        return cls(bool(has_equal_replicas(method)), uses_graph(method), isinstance(method, Gossip))
 
 
 def claim(folder: Path, values: dict[str, Any]) -> IO[str]:
@@ -224,8 +230,8 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     names = ("epochs", *configuration.RECIPE_RULES)
     kept: dict[str, Any] = {name: saved.get(name) for name in names if getattr(config, name) is None}
     method = choose_method(configuration.request_of(config), continued=saved.get("algorithm"))
-    if not method.algorithm.chooses_groups and config.algorithm == AUTO:
-        # Gossip's bits follow the nodes of each part.
+    if not isinstance(method.algorithm, Gossip) and config.algorithm == AUTO:
+        # Gossip's compression follows the nodes of each part.
         kept["algorithm"] = method.spec
     config = dataclasses.replace(config, **kept)
     if saved.get("n") == n:
@@ -276,7 +282,7 @@ def save_about(
         "replicas": replicas,
         **entries,
         "simulated": is_simulated,
-        "default_algorithm": AdaptiveGroups.name,
+        "default_algorithm": Gossip.name,
         "versions": {name: version for name, version in versions.items() if version is not None},
         "machine": machine(),
         "started": date.today().isoformat(),

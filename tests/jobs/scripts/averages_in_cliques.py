@@ -3,18 +3,18 @@
 import json
 from pathlib import Path
 
+import numpy as np
 import torch
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.graphs import schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs import StaticSchedule, complete, schedule
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import MatrixMixer
 
 LENGTH = 400_000
-LAST_LEVEL = 9
 
 
 def bytes_of_host() -> int:
@@ -28,15 +28,14 @@ def bytes_of_host() -> int:
 
 world.start()
 ranks = world.current()
-cycle = GroupCycle(ranks.nodes())
+all_nodes = StaticSchedule(GroupMeans("nodes", complete(3), np.unique(ranks.nodes(), return_inverse=True)[1]))
 cases = {
-    "pairs of nodes": (cycle, 0, None),
-    "all nodes": (cycle, LAST_LEVEL, None),
-    "all nodes, bf16": (cycle, LAST_LEVEL, torch.bfloat16),
-    "complete": (schedule("complete", ranks.size), 0, None),
+    "all nodes": (all_nodes, None),
+    "all nodes, bf16": (all_nodes, torch.bfloat16),
+    "complete": (schedule("complete", ranks.size), None),
 }
 models = {}
-for name, (graph, level, compression) in cases.items():
+for name, (graph, compression) in cases.items():
     for overlaps in (False, True):
         values = torch.randn(ranks.size, LENGTH, generator=torch.Generator().manual_seed(0))
         parameters = FlatParameters([values[ranks.rank].clone()])
@@ -44,11 +43,11 @@ for name, (graph, level, compression) in cases.items():
         mixer.bind(parameters)
         simulator = MatrixMixer(graph, compression)
         before = bytes_of_host()
-        mixer.set_round(0, level)
+        mixer.set_round(0, 0)
         x = parameters.buffers
         assign(x, mixer.start(Average(x), None if overlaps else x).wait())
         models[name] = (bytes_of_host() - before) / (4 * LENGTH)
-        simulator.set_round(0, level)
+        simulator.set_round(0, 0)
         simulator.mix([values])
         torch.testing.assert_close(parameters.buffers[0], values[ranks.rank])
         assert mixer.traffic.bytes == simulator.sent[ranks.rank]

@@ -7,7 +7,7 @@ import torch
 import hvd_gossip.torch as hvd
 
 CASES = [
-    {"algorithm": "gossip"},
+    {"graph": "ring"},
     {"algorithm": "dpsgd:order=awc", "overlap": True, "compression": hvd.Compression.bf16},
     {"algorithm": "gradient_tracking", "overlap": True},
     {"algorithm": "delayed:average=global", "overlap": True},

@@ -49,7 +49,7 @@ def die_before(owner, name, condition):
 def train(target, width=3, overlap=False, **options):
     """Print the least and the largest bias of the mean model, which each rank draws to its own target."""
     if "delay=true" in options.get("algorithm", ""):
-        # The first rank dies before the controller would have begun to delay.
+        # The first rank dies before steps would have begun to be late.
         always_delay()
     model = torch.nn.Linear(width, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.25)

@@ -1,6 +1,6 @@
 """Rank 1 changes its feedback loop in step 20, so that it waits for other messages than the others send.
 
-Arguments: what it changes, `on_failure`, and `overlap` or nothing.
+Arguments: `on_failure`, and `overlap` or nothing.
 """
 
 import sys
@@ -9,21 +9,15 @@ import torch
 
 import hvd_gossip.torch as hvd
 
-what, on_failure, *overlap = sys.argv[1:]
+on_failure, *overlap = sys.argv[1:]
 hvd.init(on_failure=on_failure)
 model = torch.nn.Linear(3, 4)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-algorithm = "adaptive_groups:tolerance=1e6,max_period=2"
-hvd.DistributedOptimizer(optimizer, algorithm=algorithm, overlap=model if overlap else None)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+hvd.DistributedOptimizer(optimizer, graph="ring", overlap=model if overlap else None)
 feedback = optimizer.gossip.feedback
 for step in range(40):
     if (hvd.rank(), hvd.size(), step) == (1, 4, 20):
-        if what == "level":
-            feedback.controller.state.level = 1
-        elif what == "period":
-            feedback.controller.state.local_steps ^= 1
-        else:
-            feedback.state.due += 3
+        feedback.state.due += 3
     optimizer.zero_grad()
     model(torch.randn(2, 3)).square().mean().backward()
     optimizer.step()

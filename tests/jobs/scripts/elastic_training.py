@@ -57,9 +57,11 @@ def train(state):
             time.sleep(0.02)
             hang_on_request()
             if hvd.rank() == 0:
-                feedback = optimizer.gossip.feedback
                 entry = {"step": state.step, "size": hvd.size(), "process": os.environ["HVD_GOSSIP_ELASTIC_ATTEMPT"]}
-                entry |= {"loss": loss_of(torch.arange(SAMPLES)).item(), "bits": feedback.bits if feedback else None}
+                entry |= {
+                    "loss": loss_of(torch.arange(SAMPLES)).item(),
+                    "bits": getattr(optimizer.gossip, "bits", None),
+                }
                 with Path("steps").open("a") as file:
                     file.write(json.dumps(entry) + "\n")
             if state.step % options.commit_every == 0:

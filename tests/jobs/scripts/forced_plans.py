@@ -1,26 +1,31 @@
-"""Patches that hold gossip's controller in one mode, for tests that are about something else."""
+"""Patches that choose which steps of gossip are late, for tests that are about something else."""
 
-from hvd_gossip.algorithms.feedback.controller import Controller
-from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN, Delays
+import sys
+
+from hvd_gossip.algorithms.gossip import Delays
+
+COUNT_STEP = Delays.count_step
+
+
+def begin_early(patch=setattr):
+    """Try late steps after the second one. The excess loss decides on the rest, as usual."""
+
+    def count_step(delays, is_late):
+        COUNT_STEP(delays, is_late)
+        if delays.steps == 2:
+            delays.pause = 0
+
+    patch(Delays, "count_step", count_step)
 
 
 def always_delay(patch=setattr):
-    """Delay every average but the first where that is allowed, whatever the excess loss."""
-    count_average = Delays.count_average
+    """Let all steps after the second one be late, whatever the excess loss, unless something irregular happens."""
 
-    def count_and_delay(delays):
-        count_average(delays)
-        delays.max_run = UNLIMITED_RUN * delays.is_allowed
+    def count_step(delays, is_late):
+        COUNT_STEP(delays, is_late)
+        delays.max_run = sys.maxsize
+        if delays.steps == 2:
+            delays.pause = 0
 
-    patch(Delays, "count_average", count_and_delay)
-    patch(Delays, "switch", lambda *_: False)
-
-
-def never_delay(patch=setattr):
-    """Let all averages of the parameters block."""
-    patch(Delays, "switch", lambda *_: False)
-
-
-def stay_on_rung(rung, patch=setattr):
-    """Keep the group size or the bits of one rung."""
-    patch(Controller, "rung", rung)
+    patch(Delays, "count_step", count_step)
+    patch(Delays, "observe", lambda *_: None)

@@ -1,4 +1,4 @@
-"""Ranks die one after the other, each at another point where gossip communicates.
+"""Ranks die one after the other, each at another point where gossip on a graph communicates.
 
 Arguments: a folder, the points with commas, and the options of the optimizer as JSON. Each rank writes where it has
 died, and a digest of its feedback loop for every step that it has begun together with the others.
@@ -12,16 +12,14 @@ import time
 from pathlib import Path
 
 import torch
-from forced_plans import always_delay, stay_on_rung
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.algorithms.feedback import anchor, loop
+from hvd_gossip.algorithms.feedback import loop
 from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import failures, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.transport import (
-    allreduce,
     background_means,
     chunks,
     dist_graph,
@@ -31,9 +29,6 @@ from hvd_gossip.comm.transport import (
 )
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
-from hvd_gossip.compression import few_bits
-from hvd_gossip.graphs.topologies import derived
-from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
@@ -49,11 +44,7 @@ POINTS = {
     "after the messages": (chunks.Arrivals, "count"),
     "before the scatter": (group_average.Piece, "scatter"),
     "before the gather": (group_average.Piece, "gather"),
-    "after the gather": (CliqueAverage, "apply"),
     "before the packed sum": (packed_means.StageMean, "reduce"),
-    "before the anchor moves": (few_bits, "apply_mean"),
-    "before the mean of all": (allreduce, "start_allreduce"),
-    "during the mean of all": (allreduce, "divide"),
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
     "before the background average": (NeighborMixer, "start"),
@@ -61,12 +52,11 @@ POINTS = {
     "during the background average": (BackgroundAverage, "_finish"),
 }
 AFTER_A_RECOVERY = {
-    "before the anchor restarts": (anchor.AnchoredAverages, "restart"),
     "before connecting": (votes.Votes, "__init__"),
     "while connecting": (background_means.RankMeans, "__init__"),
     "before the meeting": (RankFeedback, "_meet"),
     "during the meeting": (CollectiveChecks, "_arrive"),
-    "after the meeting": (RankFeedback, "_restore"),
+    "after the meeting": (loop, "upgrade_feedback"),
 }
 """Points that only the death of the rank before leads to."""
 
@@ -80,8 +70,6 @@ def die_at(point):
         steps = optimizer.gossip.step_count - first_step
         # Graph communicators are only built in the first rounds.
         is_due = steps >= STEPS_BETWEEN_DEATHS or point in AFTER_A_RECOVERY or "graph" in point
-        if point == "before the anchor restarts":
-            is_due = bool(world.current().recovery.losses)
         if point == "during the meeting":
             is_due = arguments[0] is optimizer.gossip.feedback._votes.ranks
         if hvd.rank() == 0 and is_due:
@@ -114,8 +102,7 @@ def agree_and_record(feedback, agree=RankFeedback.agree):
     if has_met:
         first_step = runner.step_count
     if not runner.mixer.is_alone and not world.current().recovery.has_failed:
-        anchors = [vector.tolist() for vector in getattr(feedback.averages, "vectors", ())]
-        shared = [shared_part(feedback.state_dict()), anchors]
+        shared = shared_part(feedback.state_dict())
         if not world.current().recovery.has_failed:
             states[f"step {runner.step_count} of {hvd.size()} ranks"] = digest(shared)
     return has_met
@@ -124,19 +111,14 @@ def agree_and_record(feedback, agree=RankFeedback.agree):
 folder, points, options = sys.argv[1], sys.argv[2].split(","), json.loads(sys.argv[3])
 # Every step is measured, also those that a rank takes alone.
 loop.MAX_GAP = 1
-# In small groups, most ranks do not need the one that dies in the same step.
-level = options.pop("level", 0)
-derived.MAX_CLIQUE = options.pop("max_clique", derived.MAX_CLIQUE)
-stay_on_rung(level)
-if "delay=true" in options.get("algorithm", ""):
-    always_delay()
 RankFeedback.agree = agree_and_record
 hvd.init(on_failure="continue")
 number, states, first_step = hvd.rank(), {}, 10**9
 torch.manual_seed(0)
 model = torch.nn.Linear(options.pop("width", 3), 4)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-options.setdefault("algorithm", "gossip")
+# In pairs, most ranks do not need the one that dies in the same step.
+options["graph"] = "one_peer_exponential"
 hvd.DistributedOptimizer(optimizer, overlap=model if options.pop("overlap", False) else None, **options)
 if number < len(points):
     die_at(points[number])

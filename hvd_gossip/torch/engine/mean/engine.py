@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.allreduce import Fallback
 from hvd_gossip.algorithms.method_choice import Method, needs_exact_means
 from hvd_gossip.algorithms.runner import ConstantFeedback
 from hvd_gossip.comm.mixers.base import check_schedule
@@ -17,7 +16,7 @@ from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients import payoff
-from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Step
+from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Mistakes, Step
 from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.flat_buffers import Claim
@@ -60,7 +59,7 @@ class MeanEngine(Engine):
 
     def open(self, method: Method) -> None:
         self._method = method
-        self._compression = self._mixers.compression if self.is_fallback else method.compression
+        self._compression = method.compression
         # Earlier steps of another engine have left each optimizer with a state of its own.
         self._replicas.restart(states_differ=self.agreement is None and self._runner.step_count > 0)
         self._disconnect()
@@ -101,7 +100,7 @@ class MeanEngine(Engine):
         self.agreement.reducer.loaded = self._loaded
         self.agreement.reducer.adopt_loaded_buckets(self._world)
         self._loaded = None
-        self.feedback = ConstantFeedback(self._world.size, bits=None if network.packed_depth is None else 4)
+        self.feedback = ConstantFeedback()
 
     def _disconnect(self) -> None:
         if self.agreement:
@@ -114,9 +113,9 @@ class MeanEngine(Engine):
         check_schedule(self._world, schedule)
 
     @property
-    def is_fallback(self) -> bool:
-        """Whether gossip averages gradients, because it has no tested rule for the optimizer."""
-        return isinstance(self._method.algorithm, Fallback)
+    def bits(self) -> int | None:
+        """The number of bits in which the mean travels between nodes, or None if it is not packed."""
+        return None if self.agreement is None or self._network.packed_depth is None else 4
 
     # Gradients
 
@@ -236,7 +235,7 @@ class MeanEngine(Engine):
         )
         scale = optimizer.grad_scale if has_scaler else None
         tally, mistakes = agreement.step(step, 1.0 if scale is None else float(scale))
-        self._refuse(describe_mistake(mistakes, self._parameters.names))
+        self._refuse(self._describe(mistakes))
         runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, tally.replicas_differ)
         if tally.options_differ:
             self._replicas.share_options(optimizer, runner.idle_steps)
@@ -246,6 +245,9 @@ class MeanEngine(Engine):
         if has_scaler and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips
+
+    def _describe(self, mistakes: Mistakes) -> str | None:
+        return describe_mistake(mistakes, self._parameters.names)
 
     def _refuse(self, mistake: str | None) -> None:
         """Raise an error if the ranks, which all pass the same message, have found a mistake."""
@@ -258,7 +260,7 @@ class MeanEngine(Engine):
         largest = max(self._parameters.tensors, key=Tensor.numel)
         estimate = meter.estimate(largest, own, halved, self._world.allgather)
         if job.comm().Get_rank() == 0 and (step := self._runner.monitor.typical_step):
-            may_quantize = not (self.is_fallback or needs_exact_means(self._runner.user_optimizer))
+            may_quantize = not needs_exact_means(self._runner.user_optimizer)
             advice = payoff.Advice('pass compression="bf16"', 'pass compression="auto"' if may_quantize else None)
             logger.info(payoff.describe(estimate, *step, advice))
 

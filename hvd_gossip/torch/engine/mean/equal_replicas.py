@@ -11,10 +11,9 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hvd_gossip.algorithms.notices import how_to_gossip
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
-from hvd_gossip.torch.engine.replica_copy import copy_replica
+from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
 from hvd_gossip.utils.torch_internals import version_of
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -29,14 +28,12 @@ FIRST_CHECKS = 2
 class EqualReplicas:
     """Compares the replicas in each step, and replaces them by one of them if they differ.
 
-    Gossip brings replicas together whatever has set them apart. Scripts that were written for it may therefore never
-    broadcast their parameters, or change them on some ranks only.
-
     Args:
         world: the ranks.
 
     Attributes:
         loaded_steps: the step count that this rank has loaded itself before its first step.
+        averages_writes: whether ranks may write different values, which are then averaged without a warning.
     """
 
     def __init__(self, world: World) -> None:
@@ -49,6 +46,7 @@ class EqualReplicas:
         self._states_differ = False
         self._warnings: set[str] = set()
         self.loaded_steps = 0
+        self.averages_writes = False
 
     def restart(self, states_differ: bool = False) -> None:
         """Compare all values before the next update. If the optimizers' states differ, copy a replica in any case."""
@@ -84,6 +82,10 @@ class EqualReplicas:
             return step_count
         # What a script has loaded or written counts, and shows as a counted write or else as the rarest replica.
         frequency = Counter(hashes)
+        if self.averages_writes and not is_first and len(set(counts)) == 1:
+            ranks = [(not written, frequency[value]) for written, value in zip(have_written, hashes, strict=True)]
+            average_parameters(self._world, parameters, is_counted=ranks[self._world.rank] == min(ranks))
+            return step_count
         root = min(range(len(counts)), key=lambda r: (-loaded_steps[r], not have_written[r], frequency[hashes[r]]))
         if is_first:
             root = loaded_steps.index(max(loaded_steps))
@@ -96,7 +98,7 @@ class EqualReplicas:
                 "replicas",
                 "The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
                 f"the replica of rank {root}. Writes to parameters and the random numbers of "
-                f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, {how_to_gossip(optimizer)}.",
+                f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, use a graph.",
             )
         return counts[root]
 
@@ -112,7 +114,7 @@ class EqualReplicas:
             self._warn_once(
                 "options",
                 f"The ranks have different learning rates or other hyperparameters, so all use those of rank {root}. "
-                f"To let them differ, {how_to_gossip(optimizer)}.",
+                "To let them differ, use a graph.",
             )
 
     def _warn_once(self, kind: str, message: str) -> None:

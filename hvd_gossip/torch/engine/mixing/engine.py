@@ -70,7 +70,7 @@ class MixingEngine(Runner, Engine):
     """Runs an algorithm on flat buffers. Its base class `Runner` has the part of a step that the simulator shares."""
 
     mixer: RankMixer
-    feedback: RankFeedback | None
+    gain_loop: RankFeedback | None
     _state: RankState
 
     def __init__(self, runner: Owner) -> None:
@@ -116,6 +116,7 @@ class MixingEngine(Runner, Engine):
         if has_feedback and not self._rank_feedback:
             with self._resources.collect():
                 self._rank_feedback = self._new_feedback()
+            self._rank_feedback.trained_ids = self._parameters.ids
         if self._shares_clipping and not self._clipping:
             self._connect_clipping()
         # A feedback loop fills them in by itself.
@@ -128,8 +129,6 @@ class MixingEngine(Runner, Engine):
             if self._mixers.has_changed_graph:
                 self.set_schedule(self._mixers.schedule())
         self._use_method(method, self._rank_feedback if has_feedback else None)
-        if self._rank_feedback:
-            self._rank_feedback.follow_buffers(self._buffers)
 
     def close(self) -> None:
         self.pending.cancel()
@@ -145,10 +144,11 @@ class MixingEngine(Runner, Engine):
             self._passes.warn_if_averaged_twice()
         loss = None
         needs_closure = self._runner.needs_closure
+        delays_average = self.algorithm.capabilities.delays_average
         if closure is not None and is_centralized and needs_closure:
             self._passes.stage = Stage.FINAL
             closure = partial(self._evaluate_together, closure)
-        elif closure is not None and (self.needs_gradient_first or (self.may_delay and not needs_closure)):
+        elif closure is not None and (self.needs_gradient_first or (delays_average and not needs_closure)):
             # The step then finds a delayed average complete.
             with torch.enable_grad():
                 loss = closure()
@@ -190,10 +190,10 @@ class MixingEngine(Runner, Engine):
         runner = self._runner
         self.begin_step()
         scaler = unscale(runner.user_optimizer)
-        if scaler.present and self.feedback:
+        if scaler.present and self.gain_loop:
             runner.gradient_probe.unscale(runner.user_optimizer)
-        if self.feedback:
-            self.feedback.agree()
+        if self.gain_loop:
+            self.gain_loop.agree()
         runner.name_method()
         self._parameters.trained.begin_step(self.optimizer)
         updates = self._prepare_gradients(scaler)
@@ -207,7 +207,7 @@ class MixingEngine(Runner, Engine):
             with profile_range("update"):
                 # Parameters that cannot live in the buffers get their values only now.
                 self.flat.scatter()
-                # These belong to averages that precede the update, such as a delayed one.
+                # These belong to averages that precede the update.
                 while self._callbacks:
                     self._callbacks.pop(0)(None)
                 if updates:
@@ -225,20 +225,21 @@ class MixingEngine(Runner, Engine):
             self._state.writes.end_step(self.algorithm, x, self._state.value)
             self.pending.end_step()
         self.pending.when_averaged(partial(after_average, self._callbacks, kept_weights))
-        self._parameters.trained.end_step(self.step_count, self._averaged_steps())
+        averaged_steps = self.algorithm.averaged_steps(self.step_count, self._state.value)
+        self._parameters.trained.end_step(self.step_count, averaged_steps)
         return result
 
     def _update(self, update: Update, closure: Closure | None) -> Any:
         """Return the result of the wrapped optimizer's step."""
         if self.kept_weights.is_needed:
             update = partial(self.kept_weights.update, self._runner.user_optimizer, update)
-        if not (self.feedback or self._shares_clipping or self._fills_gradients):
+        if not (self.gain_loop or self._shares_clipping or self._fills_gradients):
             return update() if closure is None else update(closure)
         try:
             return step_between(self.optimizer, update, closure, self._before_update, self._after_update)
         except BaseException:
-            if self.feedback:
-                self.feedback.after_error()
+            if self.gain_loop:
+                self.gain_loop.after_error()
             raise
 
     def _before_update(self, skips: bool = False) -> None:
@@ -246,18 +247,18 @@ class MixingEngine(Runner, Engine):
         if clipping := self._common_clipping:
             self._has_final_gradient = True
             factors = clipping.before_update(self._average_report, skips)
-        elif self.feedback and self.feedback.is_measured:
+        elif self.gain_loop and self.gain_loop.is_measured:
             factors = own_factor(self._runner.gradient_probe)
         if self._missing and self._fills_gradients:
             self._missing.fill(self._parameters.tensors, skips)
-        if self.feedback:
+        if self.gain_loop:
             if factors is not None:
-                self.feedback.note_clipping(self.optimizer, factors)
-            self.feedback.before_update(self.optimizer, skips=skips)
+                self.gain_loop.note_clipping(self.optimizer, factors)
+            self.gain_loop.before_update(self.optimizer, skips=skips)
 
     def _after_update(self) -> None:
-        if self.feedback:
-            self.feedback.after_update(self.optimizer)
+        if self.gain_loop:
+            self.gain_loop.after_update(self.optimizer)
 
     def _skip_update(self) -> None:
         """Take part in the exchanges of a step in which this rank's gradients have overflowed."""
@@ -281,19 +282,13 @@ class MixingEngine(Runner, Engine):
             state_tensors=self.state_tensors,
             is_replaced=self._is_replaced,
             keep_result=self._state.writes.keep_result,
-            feedback=self.feedback,
+            feedback=self.gain_loop,
             blocks=lambda: [Block(self.optimizer)],
             when_averaged=self._callbacks.append,
         )
 
     def _is_replaced(self) -> bool:
         return bool(self._guard(self._state.writes.is_replaced_everywhere))
-
-    def _averaged_steps(self) -> int:
-        """Return how many of the steps so far an average has followed."""
-        if self.feedback and self.feedback.unaveraged_steps:
-            return max(0, self.step_count - self.feedback.unaveraged_steps)
-        return self.algorithm.averaged_steps(self.step_count, self._state.value)
 
     # Gradients
 
@@ -307,8 +302,8 @@ class MixingEngine(Runner, Engine):
             self._baseline.discard()
 
     def after_backward(self) -> None:
-        if self.feedback:
-            self.feedback.after_backward(self.optimizer)
+        if self.gain_loop:
+            self.gain_loop.after_backward(self.optimizer)
         clipping = self._common_clipping
         if clipping and clipping.checks_edits and not self._passes.are_incomplete:
             # FSDP and DistributedDataParallel write gradients in callbacks that they have queued after this one.
@@ -368,11 +363,6 @@ class MixingEngine(Runner, Engine):
             return
         with torch.no_grad(), self._buffers.updating_converted():
             self.cancel_pending()
-            if self._rank_feedback and self._rank_feedback.averages.has_rounded:
-                self._rank_feedback.averages.reset()
-                # A frozen parameter would keep what rounding has left of the replicas' differences.
-                with self._parameters.following_average(), self.flat as x:
-                    self.mixer.allreduce_mean(x)
         self._state.before_new_buffers(self.algorithm)
         old = self.flat
         self._runner.select_parameters()
@@ -390,8 +380,6 @@ class MixingEngine(Runner, Engine):
             self._mixers.transport.follow(self.buffers)
             self._bind()
             self._baseline = self._create_baseline()
-        if self._rank_feedback:
-            self._rank_feedback.follow_buffers(self._buffers)
         if self._clipping:
             self._clipping.follow_parameters()
         self._gradients.reset()
@@ -429,16 +417,11 @@ class MixingEngine(Runner, Engine):
             self._connect_missing()
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
-        slots = self.flat.slots_of(tensors)
-        self._state.writes.declare(slots)
-        if slots and self._rank_feedback:
-            self._rank_feedback.averages.accept_replaced()
+        self._state.writes.declare(self.flat.slots_of(tensors))
 
     def set_schedule(self, schedule: Schedule) -> None:
-        if self.may_delay:
+        if self.algorithm.capabilities.delays_average:
             self.pending.cancel()
-        if self._rank_feedback:
-            self._rank_feedback.averages.reset()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
         self._epochs.restart()
@@ -485,8 +468,6 @@ class MixingEngine(Runner, Engine):
 
     def cancel_pending(self) -> None:
         self.finish()
-        if self.feedback:
-            self.feedback.averages.suspend()
         if self.pending.has_started_early:
             self._epochs.restart()
         with self._parameters.following_average():
@@ -501,12 +482,12 @@ class MixingEngine(Runner, Engine):
         self.finish()
         self.pending.wait_all()
         state = {"algorithm": self._state.pack(), **self._state.state_dict(self.algorithm)}
-        if self.feedback:
-            state["feedback"] = self.feedback.state_dict()
+        if self.gain_loop:
+            state["feedback"] = self.gain_loop.state_dict()
         return state | self._buffers.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if self.feedback and (self.feedback.is_delayed or self.feedback.second_moments.delayed):
+        if self.gain_loop and self.gain_loop.second_moments.delayed:
             # The other ranks would not repeat this average. It is discarded once all of them have loaded a state.
             self.finish()
         elif self.waits_for_neighbors:
@@ -516,8 +497,8 @@ class MixingEngine(Runner, Engine):
         self._buffers.load_state_dict(state)
 
     def load_feedback(self, state: Mapping[str, Any]) -> None:
-        if self.feedback:
-            self.feedback.load_state_dict(state.get("feedback", {}))
+        if self.gain_loop:
+            self.gain_loop.load_state_dict(state.get("feedback", {}))
 
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
@@ -550,7 +531,7 @@ class MixingEngine(Runner, Engine):
 
     @property
     def algorithm_mixer(self) -> Mixer:
-        return self.pending if self._mixers.has_background or (self.feedback and self.feedback.bits) else self.mixer
+        return self.pending if self._mixers.has_background else self.mixer
 
     def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
         # Their mean may run in the background even if the average of the parameters does not.

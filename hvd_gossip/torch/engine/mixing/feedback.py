@@ -11,16 +11,15 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms.feedback.loop import Feedback, FeedbackState, initial_state
+from hvd_gossip.algorithms.feedback.optimizer_kinds import normalizes
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
-from hvd_gossip.compression.fingerprints import checksums
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.migrations.states import upgrade_feedback
 from hvd_gossip.torch.engine.base import Closure
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
-from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
 from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
 from hvd_gossip.utils.torch_internals import (
     has_step_hooks,
@@ -33,7 +32,7 @@ __all__ = ["RankFeedback", "step_between"]
 class RankFeedback(Feedback):
     """The loop of one rank.
 
-    Ranks that disagreed on its state would wait for each other in different groups. So a loaded state takes effect
+    Ranks that disagreed on its state would wait for each other in different exchanges. So a loaded state takes effect
     in the next step, and only if all ranks have loaded one, or have not taken a step yet. They then continue with the
     most advanced of their states. A state that some ranks load alone in the middle of training is left unused.
 
@@ -61,12 +60,7 @@ class RankFeedback(Feedback):
 
     def recover(self, guard: Guard) -> None:
         """Go on with the ranks that are left, which all call this."""
-        self.resize(self._world.size, self._connect(guard), GroupCycle(self._world.nodes()))
-
-    def follow_buffers(self, buffers: ParameterBuffers) -> None:
-        """Work on the parameters that have just been moved into these buffers."""
-        self.trained_ids = buffers.parameters.ids
-        self.averages.slots = buffers.flat.slots_of(buffers.flat.parameters)
+        self.resize(self._world.size, self._connect(guard))
 
     def agree(self) -> bool:
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
@@ -83,11 +77,6 @@ class RankFeedback(Feedback):
     def _checksum(self) -> int:
         """Return a hash of what decides which messages this step sends; integers hash alike in all processes."""
         numbers = [self.state.step, self.state.due, len(self.measurements.pending), bool(self.second_moments.delayed)]
-        if self.controller:
-            state = self.controller.state
-            delays = self.controller.delays
-            numbers += [state.level, state.round, state.local_steps, delays.run, delays.max_run, *(state.delayed or ())]
-            numbers += [delays.pause, self.bits or 0, self.averages.checksum]
         return hash(tuple(numbers))
 
     def _meet(self) -> bool:
@@ -95,8 +84,8 @@ class RankFeedback(Feedback):
         own = (state["loop"]["step"], digest(shared_part(state)), state["rank"] == self._world.rank)
         steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
         if len(set(digests)) > 1 or not all(are_own):
-            # The sums that were under way need the part of each rank, and so does the anchor.
-            common: dict[str, Any] = {**state, "pending": [], "squares": None, "anchor": None, "source": None}
+            # The sums that were under way need the part of each rank.
+            common: dict[str, Any] = {**state, "pending": [], "squares": None}
             state = self._votes.ranks.bcast(common, root=steps.index(max(steps)))
         super().load_state_dict(state)
         return True
@@ -111,7 +100,7 @@ class RankFeedback(Feedback):
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
         # The optimizer's counts of its steps have changed, even if this state is left unused.
         self._updates = {}
-        state = {"rank": self._world.rank, **(state or initial_state(self.size))}
+        state = {"rank": self._world.rank, **upgrade_feedback(state or initial_state(self.size))}
         if self.measurements.is_asynchronous:
             super().load_state_dict({**state, "partial": None})
         else:
@@ -123,14 +112,14 @@ class RankFeedback(Feedback):
             return super().summary()
         # A run may resume after an epoch's last step, and record that epoch before the state has taken effect.
         loop = FeedbackState(**self._loaded["loop"])
-        entries = loop.take_summary(self.may_delay)
+        entries = loop.take_summary()
         self._loaded = {**self._loaded, "loop": asdict(loop)}
         return entries
 
     def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
         """Probe a backward pass if the next step may be measured. A loaded state decides that only in the step."""
-        if self.needs_loss and (self.is_measured or self._loaded is not None):
-            self._probe.take_loss(optimizer)
+        if self.caps_gain and (self.is_measured or self._loaded is not None) and normalizes(optimizer):
+            self._probe.take_loss()
 
     def end_step(self, blocks: int = 1) -> None:
         self.loss = self._probe.loss
@@ -143,11 +132,6 @@ class RankFeedback(Feedback):
         if self.shares_second_moments(trained.optimizer):
             self._share_second_moments([trained], skips)
         super()._before_update(block, trained, skips)
-
-    def _prepare_delayed_average(self, block: int, trained: Trained, share: float) -> None:
-        # All ranks must correct the momenta of the same parameters, or the sum of the momenta would change.
-        self._missing.fill(trained.parameters.tensors)
-        super()._prepare_delayed_average(block, trained, share)
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         super().after_update(optimizer, block)
@@ -198,12 +182,9 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     """Return the entries of a saved state that later decisions depend on, and that all ranks therefore share."""
     loop = [state["loop"][name] for name in ("step", "due", "last_used")]
     pending = [measurement["step"] for measurement in state["pending"]]
-    squares = state.get("squares") or {}
-    anchor = state.get("anchor") or {}
-    counters = [bool(squares.get("delayed") or "packed" in squares), anchor.get("restarts"), anchor.get("wants_exact")]
-    tensors = [*anchor.get("vectors", ()), *anchor.get("sizes", ())]
-    gains = [state["gains"], state.get("gain_cap"), state["clipping"]]
-    return [loop, pending, state["controller"], gains, counters, checksums(tensors)]
+    squares = state["squares"] or {}
+    has_squares = bool(squares.get("delayed") or "packed" in squares)
+    return [loop, pending, state["gains"], state["gain_cap"], state["clipping"], has_squares]
 
 
 @contextmanager

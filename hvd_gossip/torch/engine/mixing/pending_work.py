@@ -1,8 +1,8 @@
 """The owner of an optimizer's background averages. Each one is a `Work`, and is one of four kinds.
 
 - A *deferred* average ends a step and runs in place. It is awaited when the parameters are next used.
-- An *early* average starts from a copy, in the forward pass or at the end of a step, and the next step takes its
-  result. If the parameters are replaced first, it is discarded.
+- An *early* average starts from a copy, in the forward pass, and the next step takes its result. If
+  the parameters are replaced first, it is discarded.
 - A *late* average belongs to the state of the algorithm, which waits for it some steps later.
 - A *partial* average of `fit_to_link` is added to the parameters in the first step after it completes.
 """
@@ -63,7 +63,6 @@ class PendingWork(DelegatingMixer):
         self._lock = threading.RLock()
         self._has_warned = False
         self._blocking_mixes = 0
-        self._has_packed = False
         self.guard: ParameterGuard | None = None
         self.may_defer = True
         self._deferred: Work | None = None
@@ -75,7 +74,6 @@ class PendingWork(DelegatingMixer):
         super().__init__(mixer)
         self._end_deferred()
         self._early: list[tuple[Average, EarlyAverage]] = []
-        self._delayed: Work | None = None
         self._late: list[tuple[Average, Work]] = []
         self._partial: WatchedPartialAverage | None = None
         self._bound: FlatParameters | None = None
@@ -90,13 +88,13 @@ class PendingWork(DelegatingMixer):
 
     def release(self) -> None:
         """Let go of the parameters of an optimizer that is gone, unless an average still uses them."""
-        if not (self._deferred or self._early or (self._delayed and self._delayed.is_pending)):
+        if not (self._deferred or self._early):
             self._mixer.unbind()
 
     @property
     def count(self) -> int:
         """The number of averages that are pending."""
-        works = [self._deferred, self._delayed, self._partial.work if self._partial else None]
+        works = [self._deferred, self._partial.work if self._partial else None]
         works += [early.work for _, early in self._early]
         works += [work for _, work in self._late]
         return sum(work is not None and work.is_pending for work in works)
@@ -105,31 +103,24 @@ class PendingWork(DelegatingMixer):
         return self._bound is not None and buffers is self._bound.buffers
 
     def set_round(self, round: int, epoch: int) -> None:
-        if self._begin_round(round, epoch, "in epoch"):
-            self._mixer.set_round(round, epoch)
-
-    def set_partition(self, round: int, level: int) -> None:
-        if self._begin_round(round, level, "at level"):
-            super().set_partition(round, level)
-
-    def _begin_round(self, round: int, phase: int, phase_name: str) -> bool:
-        """Return False if an average of this round is already in progress. A late one ends with its round.
+        """Begin a round, unless one of its averages is already in progress. A late average ends with its round.
 
         Raises:
-            ValueError: an early average of another round, epoch or level is in progress.
+            ValueError: an early average of another round or epoch is in progress.
         """
-        is_same = self._round == (round, phase)
+        is_same = self._round == (round, epoch)
         if any(work.is_pending and not average.is_global for average, work in self._late):
             if is_same:
-                return False
+                return
             self.wait_all()
         if self._early and not is_same:
             raise ValueError(
-                f"The exchange of round {self._round[0]} {phase_name} {self._round[1]} is in progress, but the step is "
-                f"for round {round} {phase_name} {phase}. Call set_epoch and load_state_dict before the forward pass."
+                f"The exchange of round {self._round[0]} in epoch {self._round[1]} is in progress, but the step is "
+                f"for round {round} in epoch {epoch}. Call set_epoch and load_state_dict before the forward pass."
             )
-        self._round = (round, phase)
-        return not self._early
+        self._round = (round, epoch)
+        if not self._early:
+            self._mixer.set_round(round, epoch)
 
     def can_overlap(self, average: Average) -> bool:
         """Return whether the mixer can run an average in the background, and warn once if it cannot."""
@@ -155,7 +146,6 @@ class PendingWork(DelegatingMixer):
         return self._add_late(average, self._mixer.start(average, out))
 
     def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
-        self._has_packed |= packed.is_equal_on_node
         work = self._mixer.start_packed(packed, in_background)
         if in_background and not work.is_pending and not progress_thread.is_allowed():
             self._warn_once(progress_thread.NOT_ALLOWED)
@@ -180,9 +170,7 @@ class PendingWork(DelegatingMixer):
         """Discard the early averages and complete all others, because the parameters are about to change."""
         self.finish_deferred()
         works = [early.work for _, early in self._early]
-        works += [self._delayed] if self._delayed else []
         self._early = []
-        self._delayed = None
         # All of them are awaited even if one fails, since the thread may still be writing.
         with ExitStack() as stack:
             for work in reversed(works):
@@ -251,12 +239,6 @@ class PendingWork(DelegatingMixer):
         """Whether the averages of the next step have been started."""
         return bool(self._early)
 
-    def start_delayed(self, average: Average) -> Work | None:
-        """Start an early average whose owner awaits it in the next step, or return None if it would block."""
-        self._blocking_mixes = 0
-        self._delayed = self._mixer.start(average) if self.can_overlap(average) else None
-        return self._delayed
-
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
         self._blocking_mixes = 0
@@ -273,8 +255,7 @@ class PendingWork(DelegatingMixer):
         if self._take_early(buffers, is_global=False):
             return
         self._mixer.mix(buffers)
-        # A few-bit average begins with blocking ones, and needs no guard for the rest.
-        if self.guard and self._is_bound(buffers) and not self._has_packed:
+        if self.guard and self._is_bound(buffers):
             self._blocking_mixes += 1
             if self._blocking_mixes == STEPS_BEFORE_WARNING:
                 self._warn_once(f"algorithm {self._algorithm_name!r} ends its step with mixer.mix. Use mix_last")

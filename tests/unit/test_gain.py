@@ -1,4 +1,4 @@
-"""Adaptive gossip in the simulator: its equations, its controller, and the models that it trains."""
+"""Gossip on a graph in the simulator: its gain, and the models that it trains."""
 
 import copy
 import io
@@ -9,22 +9,21 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss, reference
+from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import nn, optim
 
-from hvd_gossip.algorithms.feedback.controller import Controller
-from hvd_gossip.algorithms.feedback.delays import Delays
-from hvd_gossip.algorithms.feedback.ladders import GroupLadder
 from hvd_gossip.algorithms.feedback.statistics import Sampler
 from hvd_gossip.algorithms.notices import describe_method
+from hvd_gossip.algorithms.registry import GOSSIP_ON_GRAPH
 from hvd_gossip.cli.main import main
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.sim import Simulator
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.train.optimizers import MuonWithAdamW
 from hvd_gossip.train.records import log
+
+GRAPH = "exponential"
 
 
 class OwnAdam(optim.Adam):
@@ -63,22 +62,10 @@ def through_file(state):
     return torch.load(file, weights_only=True)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("name", OPTIMIZERS)
-@pytest.mark.parametrize("nodes", [[0] * 8, [0] * 7, [0, 0, 1, 2, 2, 2, 3, 4]])
-def test_the_simulator_equals_the_dense_reference(name, nodes):
-    expected, sizes = reference(name, nodes, 48, tolerance=0.002)
-    options = {"graph": GroupCycle(nodes), "algorithm": "adaptive_groups:tolerance=0.002"}
-    sim = Simulator(build_model(), len(nodes), OPTIMIZERS[name], loss, **options)
-    torch.testing.assert_close(train(sim, range(48)), expected, rtol=0, atol=1e-9)
-    assert len(set(sizes[1:])) > 1
-    assert sim.feedback.summary()["group_size"] == pytest.approx(np.mean(sizes))
-
-
 @pytest.mark.parametrize("name", NORMALIZING)
 @pytest.mark.usefixtures("own_squares")
 def test_equal_gradients_give_the_steps_of_the_plain_optimizer(name):
-    sim = Simulator(build_model(), 4, NORMALIZING[name], loss, algorithm="adaptive_groups")
+    sim = Simulator(build_model(), 4, NORMALIZING[name], loss, graph=GRAPH)
     model = build_model()
     plain = NORMALIZING[name](list(model.parameters()))
     for step in range(12):
@@ -105,14 +92,14 @@ def test_the_mean_model_moves_as_far_as_that_of_allreduce(name):
 
     allreduce = distance("allreduce")
     assert distance("dpsgd") < 0.45 * allreduce
-    assert distance("auto") == pytest.approx(allreduce, rel=0.2)
+    assert distance(GOSSIP_ON_GRAPH) == pytest.approx(allreduce, rel=0.2)
     assert distance("dpsgd:gain=true") == pytest.approx(allreduce, rel=0.2)
 
 
 def test_the_gain_leaves_decoupled_weight_decay_and_parameter_groups_alone():
     model = nn.Linear(4, 4, bias=False).double()
     factory = partial(optim.AdamW, lr=0.01, weight_decay=0.3)
-    sim = Simulator(model, 8, factory, lambda f, x: f(x).sum())
+    sim = Simulator(model, 8, factory, lambda f, x: f(x).sum(), graph=GRAPH)
     options = copy.deepcopy({key: value for key, value in sim.optimizer.param_groups[0].items() if key != "params"})
     torch.manual_seed(0)
     for _ in range(20):
@@ -124,13 +111,13 @@ def test_the_gain_leaves_decoupled_weight_decay_and_parameter_groups_alone():
 
 
 def test_an_epsilon_above_the_gradients_makes_adam_linear_and_the_gain_one():
-    sim = Simulator(build_model(), 8, partial(optim.Adam, eps=100.0), loss)
+    sim = Simulator(build_model(), 8, partial(optim.Adam, eps=100.0), loss, graph=GRAPH)
     train(sim, range(10))
     assert sim.feedback.gain < 1.01
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("method", ["auto", "adaptive_groups:tolerance=1,max_period=4", "local_sgd:gain=true"])
+@pytest.mark.parametrize("method", [GOSSIP_ON_GRAPH, "local_sgd:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 17, 261])
 def test_a_resumed_simulation_is_equal_bit_for_bit(method, stop):
     whole, resumed = (Simulator(build_model(), 6, OPTIMIZERS["adamw"], loss, algorithm=method) for _ in range(2))
@@ -166,13 +153,8 @@ def test_nothing_warns_where_steps_are_long_enough_or_the_gain_is_declined(metho
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"algorithm": "adaptive_groups", "graph": "ring"}, "`graph` cannot be combined with"),
-        ({"algorithm": "adaptive_groups", "group_size": 2}, "`group_size` cannot be combined with"),
-        ({"algorithm": "adaptive_groups:tolerance=0"}, "tolerance = 0, expected a number above 0"),
-        ({"algorithm": "adaptive_groups:max_period=0.5"}, "max_period = 0.5"),
         ({"algorithm": "dpsgd:gain=2"}, "gain = 2, expected true or false"),
         ({"algorithm": "allreduce:gain=true"}, "needs no gain"),
-        ({"algorithm": "periodic_gossip:period=2,base=adaptive_groups"}, "cannot wrap"),
     ],
 )
 def test_bad_options_are_refused(options, message):
@@ -180,17 +162,14 @@ def test_bad_options_are_refused(options, message):
         Simulator(build_model(), 4, OPTIMIZERS["sgd"], loss, **options)
 
 
-def test_an_unknown_optimizer_is_left_unscaled_until_it_says_that_it_normalizes():
-    def declared(parameters):
-        optimizer = optim.Rprop(parameters)
-        optimizer.normalizes_gradients = True
-        return optimizer
-
-    for factory, words in ((optim.Rprop, "Rprop are not scaled"), (declared, "Rprop are scaled")):
-        sim = Simulator(build_model(), 4, factory, loss, algorithm="auto" if factory is declared else "adaptive_groups")
+def test_an_unknown_optimizer_needs_to_say_whether_it_normalizes():
+    sim = Simulator(build_model(), 4, optim.Rprop, loss, graph=GRAPH)
+    with pytest.raises(ValueError, match="needs to know whether Rprop normalizes"):
         train(sim, range(6))
-        assert (sim.feedback.gain > 1) == (factory is declared)
-        assert words in describe_method(sim.method, sim.optimizer)
+    sim.optimizer.normalizes_gradients = True
+    train(sim, range(6))
+    assert sim.feedback.gain > 1
+    assert "Rprop are scaled" in describe_method(sim.method, sim.optimizer)
 
 
 def test_simulated_adpsgd_has_the_gain_and_resumes_with_it():
@@ -213,17 +192,6 @@ def test_simulated_adpsgd_has_the_gain_and_resumes_with_it():
     assert torch.equal(replicas(whole.sim), replicas(resumed.sim))
 
 
-def test_longer_periods_send_less_and_stay_within_their_limit():
-    sent = {}
-    for period in (1, 6):
-        method = f"adaptive_groups:tolerance=5,max_period={period}"
-        sim = Simulator(build_model(), 4, OPTIMIZERS["sgd"], loss, algorithm=method)
-        train(sim, range(120))
-        assert (sim.feedback.period, sim.feedback.group_size) == (period, 2)
-        sent[period] = sim.mixer.traffic.bytes
-    assert sent[6] < 0.35 * sent[1]
-
-
 @pytest.mark.parametrize("scale", [1e-3, 1, 1e3])
 def test_the_model_is_that_of_allreduce_at_any_scale_of_the_loss(scale):
     def final_loss(method):
@@ -234,22 +202,22 @@ def test_the_model_is_that_of_allreduce_at_any_scale_of_the_loss(scale):
             return float(loss(sim.stack.averaged(), *batch(999, 2000)))
 
     allreduce = final_loss("allreduce")
-    assert final_loss("auto") < 1.02 * allreduce
+    assert final_loss(GOSSIP_ON_GRAPH) < 1.02 * allreduce
 
 
 def test_replicas_without_data_keep_the_mean_on_the_course_of_allreduce():
     def final_model(method):
-        # The gradient of a linear loss is the same everywhere, so the means must be equal whatever the groups are.
+        # The gradient of a linear loss is the same everywhere, so the means must be equal whatever the graph is.
         sim = Simulator(build_model()[0], 8, OPTIMIZERS["sgd"], lambda f, x: f(x).sum(), algorithm=method, uneven=True)
         for step in range(30):
             sim.step([(x,) if i < 8 - step % 8 else None for i, x in enumerate(batch(step, 8)[0])])
         return flat(sim.stack.averaged())
 
-    torch.testing.assert_close(final_model("auto"), final_model("allreduce"))
+    torch.testing.assert_close(final_model(GOSSIP_ON_GRAPH), final_model("allreduce"))
 
 
 def test_a_warm_restart_does_not_throw_the_replicas_apart():
-    sim = Simulator(build_model(), 8, OPTIMIZERS["sgd"], loss, algorithm="adaptive_groups:tolerance=100")
+    sim = Simulator(build_model(), 8, OPTIMIZERS["sgd"], loss, graph="one_peer_exponential")
     train(sim, range(30))
     usual = sim.stack.consensus_distance()
     sim.optimizer.param_groups[0]["lr"] = 1e-9
@@ -257,18 +225,6 @@ def test_a_warm_restart_does_not_throw_the_replicas_apart():
     sim.optimizer.param_groups[0]["lr"] = 0.05
     train(sim, range(33, 36))
     assert sim.stack.consensus_distance() < 5 * usual
-
-
-def test_the_controller_follows_the_excess_loss_in_both_directions():
-    controller = Controller(GroupLadder([2, 4, 8, 16, 64], 1, Delays(False)), tolerance=0.01)
-    controller.count_step()
-
-    def settle(excess_of_pairs):
-        for _ in range(40):
-            controller.observe(controller.rung, excess_of_pairs / (controller.plan.groups.size - 1), 5.0, 1)
-        return controller.plan.groups.size
-
-    assert [settle(excess) for excess in (0.008, 0.05, -0.03, 1e9, 0.02, 0.0)] == [2, 8, 16, 64, 4, 2]
 
 
 def test_sampled_estimates_are_unbiased():
@@ -287,45 +243,16 @@ def test_sampled_estimates_are_unbiased():
     assert np.mean(excesses) == pytest.approx(((x - x.mean(0)) * g).sum() / 16, rel=0.02)
 
 
-@pytest.mark.parametrize("nodes", [[0] * n for n in (2, 3, 5, 12, 37, 67)] + [[0, 1, 0, 2, 2, 2, 3, 4, 4, 1, 5]])
-def test_every_level_keeps_the_mean_and_the_nodes_together_and_reaches_consensus(nodes):
-    cycle, n = GroupCycle(nodes), len(nodes)
-    assert cycle.sizes[-1] == n
-    for level in range(len(cycle.sizes)):
-        graphs = [cycle(round, level) for round in range(48)]
-        assert len(set(graphs)) <= 8
-        product = np.eye(n)
-        for matrix in (graph.matrix().toarray() for graph in graphs):
-            np.testing.assert_allclose(matrix.sum(axis=0), 1)
-            if len(set(nodes)) > 1:
-                np.testing.assert_allclose(matrix, matrix[[nodes.index(node) for node in nodes]])
-            product = matrix @ product
-        np.testing.assert_allclose(product, 1 / n, atol=1e-3)
-
-
-@pytest.mark.usefixtures("blank_plots")
-def test_a_run_shows_its_bits_in_its_lines_records_curves_and_report(tmp_path, capsys):
+def test_a_run_shows_its_gain_in_its_lines_records_curves_and_report(tmp_path, capsys):
     run, page = tmp_path / "run", tmp_path / "page"
-    options = ["--algorithm=adaptive_groups:bits=3", "--clock.ranks_per_node=2"]
+    options = ["--optimizer.name=adam", "--lr.base=0.001", "--graph=ring"]
     main(["simulate", "-n=8", "--model=mlp", "--epochs=2", *options, f"--run={run}"])
-    assert re.search(r"excess loss \S+, 3 bits, \d+% delayed", capsys.readouterr().out)
-    assert [record["bits"] for record in log.read(run / "metrics.jsonl")] == [3, 3]
-    assert "replicas/bits" in EventAccumulator(str(run / "tensorboard")).Reload().Tags()["scalars"]
-    main(["report", str(run), f"--out={page}"])
-    assert "bits" in (page / "feedback.csv").read_text()
-
-
-def test_a_run_shows_its_groups_in_its_lines_records_curves_and_report(tmp_path, capsys):
-    run, page = tmp_path / "run", tmp_path / "page"
-    main(["simulate", "-n=8", "--model=mlp", "--epochs=2", "--optimizer.name=adam", "--lr.base=0.001", f"--run={run}"])
     lines = capsys.readouterr().out
-    assert "algorithm gossip; updates of Adam are scaled" in lines
-    assert re.search(r"group size [\d.]+, gain [\d.]+, excess loss ", lines)
-    first, last = log.read(run / "metrics.jsonl")
-    assert sum(last["group_steps"].values()) == last["step"] - first["step"]
-    assert last["gain"] > 1
+    assert "updates of Adam are scaled" in lines
+    assert re.search(r"gain [\d.]+", lines)
+    assert log.read(run / "metrics.jsonl")[-1]["gain"] > 1
     tags = EventAccumulator(str(run / "tensorboard")).Reload().Tags()["scalars"]
-    assert {"replicas/group size", "replicas/gain", "replicas/excess loss"} <= set(tags)
+    assert "replicas/gain" in tags
     main(["report", str(run), f"--out={page}"])
-    assert "excess loss" in (page / "feedback.csv").read_text()
+    assert "gain" in (page / "feedback.csv").read_text()
     assert "no modeled time" not in (page / "report.html").read_text()

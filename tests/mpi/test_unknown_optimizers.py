@@ -1,4 +1,4 @@
-"""Without a tested rule for the optimizer, gossip averages gradients, and accepts all of its usual options."""
+"""With an optimizer that it cannot look ahead with, gossip blocks, and accepts all of its usual options."""
 
 import copy
 import logging
@@ -18,7 +18,7 @@ from hvd_gossip.torch.engine.mean import equal_replicas
 
 pytestmark = pytest.mark.usefixtures("initialized")
 
-FALLBACK = "allreduce_fallback"
+MEAN = "mean_gradients"
 STEPS = range(4)
 
 
@@ -53,8 +53,6 @@ KINDS = {
     "subclass": ClampingAdam,
     "schedule_free": partial(ScheduleFree, lr=0.05),
     "wrapper": lambda parameters: Lookahead(optim.Adam(parameters, lr=0.05)),
-    "adadelta": optim.Adadelta,
-    "rprop": optim.Rprop,
     "lbfgs": partial(optim.LBFGS, max_iter=2, line_search_fn="strong_wolfe"),
 }
 
@@ -123,7 +121,7 @@ def assert_equal_replicas(model):
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_the_fallback_is_allreduce_and_one_process(name):
+def test_blocking_gossip_is_allreduce_and_one_process(name):
     result = train(*distributed(KINDS[name]))
     assert torch.equal(result, train(*distributed(KINDS[name], algorithm="auto")))
     # MPI adds in another order.
@@ -132,13 +130,13 @@ def test_the_fallback_is_allreduce_and_one_process(name):
     torch.testing.assert_close(result, in_one_process(KINDS[name]))
 
 
-def test_the_simulator_falls_back_too():
+def test_the_simulator_blocks_too():
     sim = Simulator(network(), hvd.size(), ClampingAdam, loss_of)
     for step in range(4):
         sim.step((torch.stack([batch(step, rank) for rank in range(sim.n)]),))
     result = torch.cat([view[-1].flatten() for view in sim.stack.parameters.values()])
     torch.testing.assert_close(result, in_one_process())
-    for algorithm, method in (("auto", FALLBACK), ("adaptive_groups",) * 2, ("dpsgd",) * 2):
+    for algorithm, method in (("auto", MEAN), ("dpsgd", "dpsgd")):
         saved = Simulator(network(), 2, ClampingAdam, loss_of, algorithm=algorithm)
         resumed = Simulator(network(), 2, ClampingAdam, loss_of)
         resumed.load_state_dict(through_a_file(saved.state_dict()))
@@ -155,23 +153,21 @@ def test_one_line_says_so_and_the_feedback_can_be_read(here, caplog):
         logger.removeHandler(caplog.handler)
     if here.rank == 0 and here.size > 1:
         (line,) = set(caplog.messages)
-        assert "no tested rule for ClampingAdam" in line
-        assert "set optimizer.normalizes_gradients" in line
+        assert "all steps block, since gossip cannot look ahead with this ClampingAdam" in line
     if here.size > 1:
         feedback = optimizer.gossip.feedback
-        assert (feedback.group_size, feedback.gain, feedback.excess_loss) == (here.size, 1, 0)
-        assert (feedback.period, feedback.is_delayed) == (1, False)
+        assert (feedback.gain, feedback.excess_loss, feedback.is_delayed) == (1, 0, False)
 
 
 @pytest.mark.parametrize(("declared", "dtype"), [(True, torch.bfloat16), (False, torch.float64)])
 def test_an_optimizer_that_is_declared_before_the_first_step_gossips(declared, dtype):
     results = []
-    for algorithm in ("auto", "gossip", "adaptive_groups"):
+    for algorithm in ("auto", "gossip"):
         model, optimizer = distributed(partial(MasterSGD, lr=0.1), dtype=dtype, algorithm=algorithm)
         hvd.broadcast_optimizer_state(optimizer)
         optimizer.normalizes_gradients = declared
         results.append(train(model, optimizer))
-        assert method_of(optimizer) == "adaptive_groups"
+        assert method_of(optimizer) == "gossip"
     assert all(torch.equal(result, results[-1]) for result in results)
 
 
@@ -315,17 +311,17 @@ def test_replicas_that_drift_apart_become_equal_with_a_warning(here, monkeypatch
 
 
 @pytest.mark.ranks(2, 4, reason="one rank needs no rule")
-def test_a_graph_is_refused_for_an_optimizer_without_a_rule_and_the_fallback_goes_on():
+def test_a_graph_is_refused_for_an_optimizer_without_a_rule_and_the_mean_goes_on():
     model, optimizer = distributed(KINDS["schedule_free"], overlap=True)
     train(model, optimizer, range(2))
     with pytest.raises(ValueError, match="needs to know whether ScheduleFree normalizes"):
         optimizer.set_graph("ring")
     train(model, optimizer)
-    assert method_of(optimizer) == FALLBACK
+    assert method_of(optimizer) == MEAN
     assert_equal_replicas(model)
 
 
-def test_a_graph_ends_the_fallback_and_auto_restores_it():
+def test_a_graph_ends_the_mean_and_auto_restores_it():
     model, optimizer = distributed(KINDS["subclass"], overlap=True)
     train(model, optimizer, range(2))
     optimizer.set_graph("ring")
@@ -333,15 +329,15 @@ def test_a_graph_ends_the_fallback_and_auto_restores_it():
     assert method_of(optimizer) == "dpsgd"
     optimizer.set_graph("auto")
     train(model, optimizer, range(1))
-    assert method_of(optimizer) == FALLBACK
+    assert method_of(optimizer) == MEAN
     assert_equal_replicas(model)
 
 
 @pytest.mark.parametrize(
     ("default", "algorithm"),
     [
-        *(("auto", algorithm) for algorithm in ("gossip", "adaptive_groups", "dpsgd", "no name")),
-        *(("gossip", algorithm) for algorithm in ("gossip", "adaptive_groups")),
+        *(("auto", algorithm) for algorithm in ("gossip", "dpsgd", "no name")),
+        ("gossip", "gossip"),
     ],
 )
 def test_a_state_continues_with_its_method(algorithm, default):
@@ -354,7 +350,7 @@ def test_a_state_continues_with_its_method(algorithm, default):
         del saved["hvd_gossip"]["method"]
     twin = copy.deepcopy(model)
     resumed = hvd.DistributedOptimizer(kind(twin.parameters()), algorithm=default)
-    if algorithm == "gossip":
+    if (algorithm, default) == ("gossip", "auto"):
         resumed.normalizes_gradients = True
     resumed.load_state_dict(saved)
     resumed.load_state_dict(through_a_file(resumed.state_dict()))
@@ -362,10 +358,9 @@ def test_a_state_continues_with_its_method(algorithm, default):
     assert method_of(resumed) == method_of(optimizer)
 
 
-@pytest.mark.parametrize("algorithm", ["gossip", "adaptive_groups"])
 @pytest.mark.parametrize("default", ["auto", "gossip"])
-def test_all_ranks_follow_a_state_that_one_has_loaded(here, algorithm, default):
-    model, optimizer = distributed(algorithm=algorithm)
+def test_all_ranks_follow_a_state_that_one_has_loaded(here, default):
+    model, optimizer = distributed()
     train(model, optimizer)
     twin, resumed = distributed(algorithm=default)
     if here.rank == here.size - 1:
@@ -373,5 +368,4 @@ def test_all_ranks_follow_a_state_that_one_has_loaded(here, algorithm, default):
         resumed.load_state_dict(through_a_file(optimizer.state_dict()))
     train(twin, resumed, range(1))
     assert method_of(resumed) == method_of(optimizer)
-    if algorithm == "gossip":
-        assert_equal_replicas(twin)
+    assert_equal_replicas(twin)

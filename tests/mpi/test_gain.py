@@ -1,98 +1,34 @@
-"""Gossip on ranks: the dense reference, with every option, and every way to resume."""
+"""Gossip on a graph, on ranks: its gain with every option, and every way to resume."""
 
-import copy
 import gc
-from dataclasses import replace
+from functools import partial
 
+import gossip_scripts
 import pytest
 import torch
-from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss, reference
 from pretended_gpu import Streams, strict_groups
+from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.sim import Simulator
 
-TIGHT = "adaptive_groups:tolerance=0.002"
-"""The small problem needs larger groups now and then only at this tolerance."""
-
-
-@pytest.fixture(autouse=True)
-def _started():
-    hvd.init()
-    yield
-    hvd.shutdown()
-
-
-class Script:
-    """A model and its distributed optimizer, which gossips unless another algorithm is named."""
-
-    build_model = staticmethod(build_model)
-
-    def __init__(self, name="adamw", overlap=False, parts=False, dtype=torch.float64, **options):
-        self.model, self.dtype = self.build_model(dtype), dtype
-        options.setdefault("algorithm", "gossip")
-        options |= {"overlap": self.model} if overlap else {}
-        options |= {"parts": list(self.model)} if parts else {}
-        self.optimizer = hvd.DistributedOptimizer(OPTIMIZERS[name](self.model.parameters()), **options)
-        self.gossip = self.optimizer.gossip
-
-    def loss(self, step):
-        return loss(self.model, *(part[hvd.rank()] for part in batch(step, hvd.size(), self.dtype)))
-
-    def train(self, steps):
-        for step in steps:
-            self.optimizer.zero_grad()
-            self.loss(step).backward()
-            self.optimizer.step()
-        return flat(self.model)
-
-    def save(self):
-        return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
-
-    def load(self, saved):
-        self.model.load_state_dict(saved[0])
-        self.optimizer.load_state_dict(copy.deepcopy(saved[1]))
-
-    def check_agreement(self):
-        """Check that all ranks have chosen the same groups and gains."""
-        if feedback := self.gossip.feedback:
-            # The learning rates are the script's own, and a rank that has joined misses their changes.
-            state = replace(feedback.state, peak_rates=[])
-            own = repr((state, feedback.gains, feedback.controller.state_dict()))
-            assert set(hvd.allgather_object(own)) == {own}
-
-
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("name", OPTIMIZERS)
-@pytest.mark.parametrize("carrier", ["shared memory", "messages", "gloo"])
-def test_ranks_equal_the_dense_reference(name, carrier, monkeypatch):
-    monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", str(int(carrier == "shared memory")))
-    expected, _ = reference(name, [0] * hvd.size(), 40, tolerance=0.002)
-    script = Script(name, algorithm=TIGHT, transport="gloo" if carrier == "gloo" else "mpi")
-    torch.testing.assert_close(script.train(range(40)), expected[hvd.rank()], rtol=0, atol=1e-9)
-    script.check_agreement()
-
-
-@pytest.mark.parametrize("overlap", [False, True])
-def test_ranks_on_unequal_nodes_equal_the_dense_reference(monkeypatch, overlap):
-    nodes = [0, 1, 2, 0, 3, 3, 3][: hvd.size()]
-    monkeypatch.setattr(world.World, "nodes", lambda _: nodes)
-    expected, _ = reference("adamw", nodes, 40, tolerance=0.002)
-    script = Script(algorithm=TIGHT, overlap=overlap)
-    torch.testing.assert_close(script.train(range(40)), expected[hvd.rank()], rtol=0, atol=1e-9)
+pytestmark = pytest.mark.usefixtures("initialized")
+Script = partial(gossip_scripts.Script, graph="one_peer_exponential")
 
 
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
 def test_overlap_changes_no_bit_with_a_group_size(transport):
-    options = {"group_size": 2 - hvd.size() % 2, "transport": transport}
+    options = {"graph": "auto", "group_size": 2 - hvd.size() % 2, "transport": transport}
     assert torch.equal(Script("sgd", True, **options).train(range(6)), Script("sgd", **options).train(range(6)))
 
 
-@pytest.mark.parametrize("method", ["gossip", "adaptive_groups:tolerance=1,max_period=4", "dpsgd:order=awc,gain=true"])
+@pytest.mark.parametrize("method", ["gossip", "dpsgd:order=awc,gain=true"])
 def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method):
     script = Script(algorithm=method)
-    sim = Simulator(build_model(), hvd.size(), OPTIMIZERS["adamw"], loss, algorithm=method)
+    sim = Simulator(
+        build_model(), hvd.size(), OPTIMIZERS["adamw"], loss, algorithm=method, graph="one_peer_exponential"
+    )
     for step in range(120):
         sim.step(batch(step, hvd.size()))
     torch.testing.assert_close(script.train(range(120)), flat(sim.stack.replica(hvd.rank())), rtol=0, atol=1e-6)
@@ -102,23 +38,22 @@ def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("options", [{}, {"parts": True}, {"transport": "gloo"}, {"compression": hvd.Compression.bf16}])
 def test_overlap_changes_no_bit(name, options):
-    plain = Script(name, algorithm=TIGHT, dtype=torch.float32, **{**options, "parts": False})
-    overlapped = Script(name, algorithm=TIGHT, dtype=torch.float32, overlap=True, **options)
+    plain = Script(name, dtype=torch.float32, **{**options, "parts": False})
+    overlapped = Script(name, dtype=torch.float32, overlap=True, **options)
     assert torch.equal(overlapped.train(range(30)), plain.train(range(30)))
 
 
 @pytest.mark.parametrize("shared", "01")
 def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", shared)
-    method = "adaptive_groups:tolerance=1e-9"
-    exact = Script(algorithm=method, dtype=torch.float32).train(range(30))
-    rounded = Script(algorithm=method, dtype=torch.float32, compression=hvd.Compression.bf16).train(range(30))
+    exact = Script(dtype=torch.float32).train(range(30))
+    rounded = Script(dtype=torch.float32, compression=hvd.Compression.bf16).train(range(30))
     # This is three steps of AdamW. Any rounding puts some squares on other levels.
     torch.testing.assert_close(rounded, exact, rtol=0, atol=0.09)
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("method", ["gossip", TIGHT, "gradient_tracking:gain=true"])
+@pytest.mark.parametrize("method", ["gossip", "gradient_tracking:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 15])
 def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
     first = Script(algorithm=method, overlap=True)
@@ -133,11 +68,10 @@ def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
 @pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0"])
 @pytest.mark.parametrize("steps_before", [0, 5])
 def test_ranks_agree_however_a_state_is_loaded(route, steps_before):
-    """A new optimizer that names no method takes it from the state."""
     first = Script()
     first.train(range(20))
     saved = hvd.broadcast_object(first.save())
-    script = Script(algorithm="gossip" if steps_before else "auto")
+    script = Script()
     script.train(range(steps_before))
     if hvd.rank() == 0 or route == "all load that of rank 0":
         script.load(saved)
@@ -153,15 +87,15 @@ def test_the_first_step_names_the_method_once(caplog):
     Script().train(range(3))
     lines = caplog.messages
     assert len(lines) == (hvd.rank() == 0 and hvd.size() > 1)
-    assert all("algorithm gossip; updates of AdamW are scaled" in line for line in lines)
+    assert all("algorithm gossip" in line and "updates of AdamW are scaled" in line for line in lines)
 
 
 def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save():
-    old = Script(algorithm="dpsgd")
+    old = Script(algorithm="dpsgd", graph="auto")
     old.train(range(5))
     saved = old.save()
     del saved[1]["hvd_gossip"]["method"]
-    between, new = Script(algorithm="auto"), Script(algorithm="auto")
+    between, new = (Script(algorithm="auto", graph="auto") for _ in range(2))
     between.load(saved)
     new.load(between.save())
     assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
@@ -169,18 +103,18 @@ def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save()
 
 
 def test_a_state_keeps_allreduces_step_sizes_on_the_automatic_graph():
-    old = Script(algorithm="dpsgd:gain=true")
+    old = Script(algorithm="dpsgd:gain=true", graph="auto")
     old.train(range(5))
-    new = Script(algorithm="auto")
+    new = Script(algorithm="auto", graph="auto")
     new.load(old.save())
     assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
 
 
-@pytest.mark.parametrize(("graph", "expected"), [({}, "adaptive_groups"), ({"graph": "ring"}, "dpsgd")], ids=str)
+@pytest.mark.parametrize(("graph", "expected"), [("auto", "gossip"), ("ring", "dpsgd")])
 def test_a_state_of_plain_dpsgd_does_not_replace_gossip(graph, expected):
     old = Script("sgd", algorithm="dpsgd")
     old.train(range(5))
-    new = Script("sgd", **graph)
+    new = Script("sgd", graph=graph)
     new.load(old.save())
     new.train(range(5, 8))
     assert new.gossip.method.name == "gossip"
@@ -189,15 +123,13 @@ def test_a_state_of_plain_dpsgd_does_not_replace_gossip(graph, expected):
 
 @pytest.mark.parametrize("method", ["auto", "gossip"])
 def test_set_graph_goes_on_with_dpsgd_and_auto_with_gossip(method):
-    named, script = Script(graph="ring", algorithm=method), Script(algorithm=method)
+    named, script = Script(graph="ring", algorithm=method), Script(graph="auto", algorithm=method)
     script.optimizer.set_graph("ring")
     assert torch.equal(script.train(range(6)), named.train(range(6)))
     script.optimizer.set_graph("auto")
     script.train(range(6, 12))
-    assert script.gossip.requested_algorithm.name == "adaptive_groups"
-    assert hvd.size() == 1 or script.gossip.feedback.gain > 1
-    with pytest.raises(ValueError, match="chooses its own groups"):
-        Script(algorithm=TIGHT).optimizer.set_graph("ring")
+    assert script.gossip.requested_algorithm.name == "gossip"
+    script.check_agreement()
 
 
 @pytest.mark.parametrize("way", ["closure", "scaler", "accumulation"])
@@ -242,7 +174,7 @@ def test_clipped_sgd_moves_as_far_as_with_allreduce(way):
         return float(hvd.allreduce(weight.detach()).norm())
 
     allreduce = distance(algorithm="allreduce", allreduce_backend="mpi")
-    assert distance(algorithm="gossip") == pytest.approx(allreduce, rel=0.08)
+    assert distance(graph="exponential") == pytest.approx(allreduce, rel=0.08)
     if hvd.size() > 1 and way == "clip":
         assert distance(algorithm="dpsgd") < 0.8 * allreduce
 
@@ -271,7 +203,7 @@ def test_what_a_step_hook_writes_is_not_scaled():
 
 
 def test_ranks_with_less_data_join():
-    script = Script(algorithm=TIGHT)
+    script = Script()
     for _ in range(2):
         script.train(range(8 + 9 * hvd.rank()))
         hvd.join()
@@ -292,7 +224,7 @@ def test_frozen_and_added_parameters_keep_the_gains_of_the_others():
 
 
 def test_adpsgd_has_the_gain_at_any_pace():
-    script = Script(algorithm="adpsgd:gain=true")
+    script = Script(algorithm="adpsgd:gain=true", graph="auto")
     for step in range(60):
         script.train([step])
         hvd.barrier()
@@ -300,9 +232,9 @@ def test_adpsgd_has_the_gain_at_any_pace():
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
 
 
-@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1)])
+@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1.57)])
 def test_gossip_keeps_few_copies_of_the_model(kind, copies):
-    """AdamW needs one for the parameters before their average."""
+    """AdamW needs one for the parameters before their average, and some for its packed squares."""
 
     def live_bytes():
         gc.collect()
@@ -311,11 +243,13 @@ def test_gossip_keeps_few_copies_of_the_model(kind, copies):
 
     def needed(algorithm):
         before, weight = live_bytes(), torch.nn.Parameter(torch.zeros(1 << 18))
-        optimizer = hvd.DistributedOptimizer(kind([weight]), algorithm=algorithm)
+        optimizer = hvd.DistributedOptimizer(kind([weight]), algorithm=algorithm, graph="ring")
         noise = torch.Generator().manual_seed(hvd.rank())
         for _ in range(6):
             weight.grad = torch.randn(len(weight), generator=noise)
             optimizer.step()
+        # The background thread has temporary vectors.
+        optimizer.gossip.wait_for_averages()
         kept.append(optimizer)
         return (live_bytes() - before) / weight.nbytes
 

@@ -1,4 +1,4 @@
-"""Time a training step of the default, of gossip at pairs and of D-PSGD, beside DistributedDataParallel.
+"""Time a training step of the default, of gossip and of D-PSGD, beside DistributedDataParallel.
 
 mpirun -n 4 python mpi_scripts/benchmarks/default_step.py
 python mpi_scripts/benchmarks/slow_hosts.py python mpi_scripts/benchmarks/default_step.py
@@ -16,6 +16,7 @@ from torch import nn
 import hvd_gossip.torch as hvd
 from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
+from hvd_gossip.bench.methods import allow_late_steps
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.models import SmallGPT
 from hvd_gossip.tasks.text import cross_entropy
@@ -26,10 +27,8 @@ METHODS = {
     "DDP": methods.data_parallel,
     "default": methods.default,
     "dpsgd": partial(methods.gossip, algorithm="dpsgd"),
-    "gossip at pairs": partial(methods.gossip, algorithm="adaptive_groups:tolerance=1e9"),
+    "gossip, late steps": partial(methods.gossip, algorithm="gossip:delay=true,tolerance=1e9"),
 }
-SETTLED_STEP = 300
-"""From this step on, gossip measures as rarely as in the rest of a run."""
 
 
 def candidates(optimizer: str, width: int, batch_size: int) -> Iterator[Candidate]:
@@ -41,8 +40,7 @@ def candidates(optimizer: str, width: int, batch_size: int) -> Iterator[Candidat
         training = method(model, OPTIMIZERS[optimizer])
         step = partial(training.step, cross_entropy, *batch)
         step()
-        if isinstance(training.optimizer, hvd.GossipOptimizer) and training.optimizer.gossip.feedback:
-            training.optimizer.gossip.feedback.state.step = SETTLED_STEP
+        allow_late_steps(training.optimizer)
         for _ in range(10):
             step()
         yield Candidate(name, step)

@@ -23,6 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh
 import hvd_gossip.torch as hvd
 from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
+from hvd_gossip.bench.methods import allow_late_steps
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import staging, torch_group
 from hvd_gossip.compression import few_bits, four_bits
@@ -113,7 +114,7 @@ class Check:
             expected = self.train(*self.training(torch.device("cpu"), transport="mpi", **options))
             model, optimizer = self.training(self.device, **options)
             found = self.train(model, optimizer)
-            bits = optimizer.gossip.feedback.bits
+            bits = optimizer.gossip.bits
             yield f"bits of compression {compression}", bits == (4 if compression == "int4" else None), str(bits)
             error = float((found - expected).abs().max())
             yield f"mean gradient, compression {compression}", error < tolerance, f"error {error:.1e}"
@@ -123,7 +124,7 @@ class Check:
     def kernels(self) -> Verdicts:
         """Compare the 4-bit kernels of this device with those of the CPU, bit for bit."""
         if self.device.type == "cuda":
-            for name, job in (("4-bit means", four_bits), ("few-bit averages", few_bits), ("updates", updates)):
+            for name, job in (("4-bit means", four_bits), ("shared squares", few_bits), ("updates", updates)):
                 is_fused = job.KERNELS.triton(self.device) is not None
                 yield f"Triton kernels for {name}", is_fused, "in use" if is_fused else "operators are much slower"
         for dtype in (torch.float32, torch.bfloat16, torch.float16):
@@ -149,14 +150,16 @@ class Check:
             error = float((hvd.allreduce(x.detach()) - (self.world.size - 1) / 2 + 10 * RATE).abs().max())
             yield f"{name} keeps the mean", error < 1e-4 * self.world.size, f"error {error:.1e}"
 
-    def few_bits(self) -> Verdicts:
-        """Compare gossip in few bits, which one node would not choose, with the same steps on CPUs."""
-        options: dict[str, Any] = {"graph": "auto", "algorithm": "adaptive_groups:bits=4"}
-        expected = self.train(*self.training(torch.device("cpu"), transport="mpi", **options))
-        model, optimizer = self.training(self.device, **options)
-        error = float((self.train(model, optimizer) - expected).abs().max())
-        bits = optimizer.gossip.feedback.bits
-        yield "gossip in few bits", error < 1e-3 and bits == 4, f"error {error:.1e} with {bits} bits"
+    def late_steps(self) -> Verdicts:
+        """Compare late steps of gossip, which one node would not choose, with the same steps on CPUs."""
+        results = []
+        for device, transport in ((torch.device("cpu"), "mpi"), (self.device, self.transport)):
+            self.restart()
+            model, optimizer = self.training(device, graph="auto", algorithm="gossip:delay=true", transport=transport)
+            allow_late_steps(optimizer)
+            results.append(self.train(model, optimizer))
+        error = float((results[0] - results[1]).abs().max())
+        yield "late steps of gossip", error < 1e-4 and optimizer.gossip.feedback.is_delayed, f"error {error:.1e}"
 
     def edits(self) -> Verdicts:
         """Check that a step notices an edit of the gradients that is not counted, although it reads no values."""
@@ -218,9 +221,9 @@ class Check:
         if self.transport != "nccl":
             return
         inputs = torch.randn(32, 64, device=self.device)
-        for name, options in (("gossip", {"algorithm": "gossip"}), ("4-bit", {"compression": "int4"})):
+        for name, options in (("graph", {"graph": "ring"}), ("4-bit", {"compression": "int4"})):
             self.restart()
-            model, optimizer = self.training(self.device, graph="auto", **options)
+            model, optimizer = self.training(self.device, **{"graph": "auto"} | options)
             self.train(model, optimizer)
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
@@ -232,15 +235,15 @@ class Check:
                 torch.cuda.set_sync_debug_mode("default")
             lines = [f"{w.filename}:{w.lineno}" for w in caught if "called a synchronizing" in str(w.message)]
             places = ", ".join(sorted(set(lines))) or "no waits"
-            if name == "gossip":
-                yield "gossip steps do not wait for the GPU", not lines, places
+            if name == "graph":
+                yield "steps on a graph do not wait for the GPU", not lines, places
             else:
                 yield "4-bit steps wait for the GPU at most once", len(lines) <= STEPS, places
 
     def run(self) -> None:
         """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""
         with accelerator.beside(accelerator.marks([torch.empty(1, device=self.device)])):
-            for check in (self.kernels, self.values, self.means, self.edits, self.few_bits, self.algorithms):
+            for check in (self.kernels, self.values, self.means, self.edits, self.late_steps, self.algorithms):
                 report(check())
             for check in (self.overlap, self.resume, self.memory, self.waits):
                 report(check())
@@ -461,8 +464,8 @@ def steps(device: torch.device, backend: str) -> None:
     }
     others: dict[str, methods.Method] = {
         "no communication": methods.alone,
-        "gossip": gossip,
-        "gossip, few bits": partial(gossip, algorithm="adaptive_groups:bits=auto,delay=true"),
+        "gossip on a ring": partial(gossip, graph="ring"),
+        "gossip, int4": partial(gossip, algorithm="gossip:delay=true", compression="int4"),
     }
     ways = with_ddp | equal | others
     rival, *_ = ways

@@ -37,6 +37,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.bench.methods import allow_late_steps
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
 from hvd_gossip.comm.transport import batches, choice, messages, script_group, subgroups, torch_group
 from hvd_gossip.comm.transport.batches import BatchBackend
@@ -67,7 +68,7 @@ KERNEL_MODULES = [
     "mixing.kernels.gpu_windows",
 ]
 DECENTRALIZED: dict[str, dict[str, Any]] = {
-    "gossip": {"algorithm": "gossip"},
+    "late steps of gossip": {"algorithm": "gossip:tolerance=1e9"},
     "dpsgd on a ring": {"graph": "ring"},
 }
 RANKS = {"mean": 2, "decentralized": 8, "lattice": 1}
@@ -341,6 +342,7 @@ def time_decentralized(clock: Clock, lengths: list[int]) -> Iterator[tuple[str, 
         for name, options in DECENTRALIZED.items():
             model = Model(lengths)
             optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), fused=True), **options)
+            allow_late_steps(optimizer)
             yield f"{name}, 2x{hvd.size() // 2}", clock.time_steps(model, optimizer)[0] - base
             optimizer.gossip.cancel_pending()
 

@@ -1,4 +1,4 @@
-"""Time the kernels of the 4-bit mean and of few-bit gossip on one core, beside a plain copy of the same float32 values.
+"""Time the kernels of the 4-bit mean and of shared squares on one core, beside a plain copy of the same float32 values.
 
 python mpi_scripts/benchmarks/packing.py
 """
@@ -24,21 +24,6 @@ PIECE = 1 << 22
 """About the number of values that the 4-bit mean handles in one call."""
 
 
-def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
-    """Return the work of one average. A member sums `1/MEMBERS` of the values of each member."""
-    anchor = torch.randn(length)
-    values = anchor + 1e-3 * torch.randn(length)
-    sizes = few_bits.new_sizes(length, anchor.device)
-    source = few_bits.Source(values[None], few_bits.new_packed(1, sizes, bits), sizes, anchor)
-    mean = few_bits.PackedDifferences([], bits, [sizes], leftovers={})
-    return {
-        "copy": partial(torch.zeros(length).copy_, values),
-        "pack": partial(few_bits.pack, source, bits),
-        "sum": partial(mean.sum, source.packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
-        "apply": partial(few_bits.apply_mean, source, source.packed[0], bits, torch.tensor([True])),
-    }
-
-
 def square_operations(length: int) -> dict[str, Callable[[], object]]:
     """Return the work of one mean of squared gradients."""
     gradients, momentum, moment = torch.randn(3, 1, length).abs_()
@@ -50,7 +35,7 @@ def square_operations(length: int) -> dict[str, Callable[[], object]]:
     )
     return {
         "pack": partial(few_bits.pack_matrix_squares, gradients, packed, floor),
-        "sum": partial(mean.sum, packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
+        "sum": partial(mean.sum, packed.view(MEMBERS, -1), 1 / MEMBERS, Place(0, 0)),
         "replace": partial(few_bits.replace_squares, replacement, 1 / MEMBERS),
     }
 
@@ -94,9 +79,7 @@ def main() -> None:
     nbytes = parser.parse_args().mebibytes << 20
     torch.set_num_threads(1)
     report("mean gradient", gradient_operations(nbytes // 4), nbytes)
-    report("gossip, squares", square_operations(nbytes // 4), nbytes)
-    for bits in (1, 2, 3, 4, 8):
-        report(f"gossip, {bits} bits", operations(nbytes // 4, bits), nbytes)
+    report("shared squares", square_operations(nbytes // 4), nbytes)
 
 
 if __name__ == "__main__":

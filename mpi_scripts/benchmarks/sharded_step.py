@@ -23,19 +23,17 @@ from torch.distributed.fsdp import fully_shard
 import hvd_gossip.torch as hvd
 from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
+from hvd_gossip.bench.methods import allow_late_steps
 from hvd_gossip.comm.runtime import world
 
-HSDP, DEFAULT, PAIRS, GOSSIP, ALONE = "HSDP", "default", "gossip at pairs", "gossip", "FSDP alone"
+HSDP, DEFAULT, GOSSIP, ALONE = "HSDP", "default", "gossip", "FSDP alone"
 METHODS: dict[str, methods.Method] = {
     HSDP: methods.alone,
     DEFAULT: methods.default,
-    PAIRS: partial(methods.gossip, algorithm="adaptive_groups:tolerance=1e9"),
-    GOSSIP: methods.gossip,
+    GOSSIP: partial(methods.gossip, algorithm="gossip:tolerance=1e9"),
     ALONE: methods.alone,
 }
 BATCH_SIZE = 8
-SETTLED_STEP = 300
-"""From this step on, gossip measures as rarely as in the rest of a run."""
 M_MMAP_THRESHOLD = -3
 """The option of glibc for the size from which freed memory goes back to the system at once."""
 
@@ -45,7 +43,6 @@ class Run:
 
     Attributes:
         model_bytes: the size of the whole model.
-        group_sizes: the size of the groups in each step, if the method chooses one.
     """
 
     def __init__(self, name: str, mesh: DeviceMesh, width: int, layers: int) -> None:
@@ -55,23 +52,14 @@ class Run:
         for unit in (*model, model):
             fully_shard(unit, mesh=mesh if name == HSDP else mesh["shard"])
         self._training = METHODS[name](model, partial(torch.optim.AdamW, lr=1e-4))
-        optimizer = self._training.optimizer
-        self.feedback = optimizer.gossip.feedback if isinstance(optimizer, hvd.GossipOptimizer) else None
-        self.group_sizes: list[int] = []
+        self.optimizer = self._training.optimizer
         self._width = width
         self._generator = torch.Generator().manual_seed(hvd.rank())
 
     def step(self) -> None:
         """Take a step on a new batch; a fixed batch for each rank would be non-IID data."""
-        if self.feedback:
-            self.group_sizes.append(self.feedback.group_size)
         batch = torch.randn(BATCH_SIZE, self._width, generator=self._generator)
         self._training.step(nn.functional.mse_loss, batch, batch)
-
-    def groups(self) -> str:
-        """Return the share of the steps at each group size."""
-        sizes = self.group_sizes
-        return ", ".join(f"{size} in {sizes.count(size) / len(sizes):.0%} of steps" for size in sorted(set(sizes)))
 
 
 def say(line: str) -> None:
@@ -103,25 +91,21 @@ def report_times(mesh: DeviceMesh, width: int, layers: int, seconds: float, mbit
     runs = {name: Run(name, mesh, width, layers) for name in METHODS}
     for run in runs.values():
         run.step()
-        if run.feedback:
-            run.feedback.state.step = SETTLED_STEP
-            for _ in range(10):
-                run.step()
-        run.group_sizes.clear()
+        allow_late_steps(run.optimizer)
+        run.step()
     candidates = [Candidate(name, run.step) for name, run in runs.items()]
-    # A turn has several steps, so that it includes some that are measured.
+    # A turn has several steps, so that late ones can overlap with the next.
     timings = measure(world.current(), candidates, seconds, seconds / 20, 3)
     replicas, shards = mesh.shape
     size = runs[HSDP].model_bytes
     say(f"{replicas} replicas of {shards} ranks, {size / 1e6:.2f} MB of parameters, {len(timings[0].seconds)} turns")
-    say(f"{'':17}{'step':>10}{'of HSDP':>9}{'sent by a host':>16}  group size")
+    say(f"{'':17}{'step':>10}{'of HSDP':>9}{'sent by a host':>16}")
     for run, timing in zip(runs.values(), timings, strict=True):
-        groups = run.groups()
         sent = bytes_on_link(run.step)
         ratio = timing.ratio(timings[0])
-        say(f"{timing.name:17}{1e3 * timing.median:7.1f} ms{ratio:9.2f}{sent / 1e6:13.2f} MB  {groups}")
-    for name, payload in ((HSDP, 2 * size * (replicas - 1) / replicas), (PAIRS, size)):
-        say(f"{name} must send {payload / 1e6:.2f} MB, which takes {8e-3 * payload / mbit:.0f} ms at {mbit:g} Mbit/s")
+        say(f"{timing.name:17}{1e3 * timing.median:7.1f} ms{ratio:9.2f}{sent / 1e6:13.2f} MB")
+    payload = 2 * size * (replicas - 1) / replicas
+    say(f"{HSDP} must send {payload / 1e6:.2f} MB, which takes {8e-3 * payload / mbit:.0f} ms at {mbit:g} Mbit/s")
 
 
 def resident(field: str) -> int:
@@ -135,11 +119,11 @@ def report_memory(mesh: DeviceMesh, width: int, layers: int, steps: int = 6) -> 
     libc = ctypes.CDLL(None)
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
     # A small model loads the code first. All runs are kept, so that none frees memory while another is measured.
-    runs = [Run(name, mesh, 16, 2) for name in (ALONE, DEFAULT, PAIRS, GOSSIP)]
+    runs = [Run(name, mesh, 16, 2) for name in (ALONE, DEFAULT, GOSSIP)]
     for run in runs * steps:
         run.step()
     copies = {}
-    for name in (ALONE, DEFAULT, PAIRS, GOSSIP):
+    for name in (ALONE, DEFAULT, GOSSIP):
         gc.collect()
         libc.malloc_trim(0)
         before = resident("VmRSS")

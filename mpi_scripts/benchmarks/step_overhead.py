@@ -2,19 +2,15 @@
 
     mpirun -n 2 python mpi_scripts/benchmarks/step_overhead.py [--tensors 1600] [--optimizer sgd]
 
-The model has as many tensors as ResNet-50, and almost no arithmetic. Calls are those of Python and C functions in all
-threads, except while a rank waits for others.
+The model has as many tensors as ResNet-50, and almost no arithmetic.
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
-import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from types import FrameType
 
 import torch
 from torch import nn
@@ -22,12 +18,12 @@ from torch import nn
 import hvd_gossip.torch as hvd
 from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
-from hvd_gossip.comm.runtime import stall, world
+from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import horovod
 
 WIDTH = 64
-WARMUP_STEPS = 40
-COUNTED_STEPS = 16
+WARMUP_STEPS = 100
+"""By then, most steps of gossip are late."""
 OPTIMIZERS = {
     "adamw": partial(torch.optim.AdamW, lr=1e-3, fused=True),
     "sgd": partial(torch.optim.SGD, lr=1e-2, momentum=0.9, fused=True),
@@ -38,27 +34,10 @@ METHODS: dict[str, methods.Method] = {
     "allreduce over MPI": partial(methods.gossip, algorithm="allreduce", allreduce_backend="mpi"),
     "D-PSGD": partial(methods.gossip, graph="ring", algorithm="dpsgd"),
     "gossip on a graph": partial(methods.gossip, graph="ring"),
-    "gossip": methods.gossip,
-    "gossip in few bits": partial(methods.gossip, algorithm="gossip:bits=auto,delay=true"),
+    "gossip, late in 4 bits": partial(methods.gossip, algorithm="gossip:delay=true,tolerance=1e9", compression="int4"),
 }
 SYNCHRONIZED = ("Horovod", "allreduce over MPI")
 """These follow Horovod's order of calls, in which a script averages before it clips."""
-
-
-class CallCounter(threading.local):
-    """A profiler that counts the calls of all threads."""
-
-    is_waiting = False
-
-    def __init__(self, counts: list[int]) -> None:
-        self._counts = counts
-
-    def __call__(self, frame: FrameType, event: str, _: object) -> None:
-        """Count an event, unless its thread waits for other ranks."""
-        if frame.f_code is stall._poll.__code__ and event in ("call", "return"):
-            self.is_waiting = event == "call"
-        elif event in ("call", "c_call") and not self.is_waiting:
-            self._counts[0] += 1
 
 
 def build_step(name: str, method: methods.Method, tensors: int, optimizer_name: str) -> Callable[[], None]:
@@ -87,23 +66,8 @@ def build_step(name: str, method: methods.Method, tensors: int, optimizer_name: 
     return step
 
 
-def count_calls(name: str, method: methods.Method, tensors: int, optimizer_name: str) -> float:
-    """Return the calls per step. A profiler reaches only new threads, so this builds a step of its own."""
-    counts = [0]
-    counter = CallCounter(counts)
-    threading.setprofile(counter)
-    step = build_step(name, method, tensors, optimizer_name)
-    threading.setprofile(None)
-    counts[0] = 0
-    sys.setprofile(counter)
-    for _ in range(COUNTED_STEPS):
-        step()
-    sys.setprofile(None)
-    return counts[0] / COUNTED_STEPS
-
-
 def main() -> None:
-    """Print the time and the calls that each method adds to a plain step."""
+    """Print the time that each method adds to a plain step."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tensors", type=int, default=160)
     parser.add_argument("--optimizer", choices=OPTIMIZERS, default="adamw")
@@ -120,21 +84,19 @@ def main() -> None:
         rounds.append({"Horovod": partial(methods.horovod, ranks)})
     model = (options.tensors, options.optimizer)
     seconds = {}
-    calls = {}
     for chosen in rounds:
         steps = [Candidate(name, build_step(name, method, *model)) for name, method in chosen.items()]
         budget = options.seconds * len(steps) / sum(map(len, rounds))
         seconds |= {timing.name: timing.median for timing in measure(ranks, steps, budget, 0.15)}
         del steps
-        calls |= {name: count_calls(name, method, *model) for name, method in chosen.items()}
     if ranks.rank:
         return
     plain = seconds.pop("plain")
     print(f"{options.tensors} tensors, {options.optimizer}: a plain step takes {1e3 * plain:.1f} ms")
-    print(f"{'method':22} {'ms added':>9} {'of DDP':>7} {'calls added':>12}")
+    print(f"{'method':22} {'ms added':>9} {'of DDP':>7}")
     for name, total in seconds.items():
         ratio = (total - plain) / (seconds["DDP"] - plain)
-        print(f"{name:22} {1e3 * (total - plain):9.1f} {ratio:7.2f} {calls[name] - calls['plain']:12,.0f}")
+        print(f"{name:22} {1e3 * (total - plain):9.1f} {ratio:7.2f}")
 
 
 if __name__ == "__main__":

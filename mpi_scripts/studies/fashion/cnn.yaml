@@ -17,7 +17,6 @@ implementations:
   exponential_0.2: {algorithm: dpsgd, graph: exponential, learning_rates: [0.002083]}
   exponential_0.4: {algorithm: dpsgd, graph: exponential, learning_rates: [0.004167]}
   exponential_0.8: {algorithm: dpsgd, graph: exponential, learning_rates: [0.008333]}
-  gossip: {algorithm: adaptive_groups, learning_rates: [0.0002604]}
 scales: [96]
 seeds: [1, 2, 3, 4, 5]
 options:

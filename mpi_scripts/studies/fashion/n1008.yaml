@@ -12,7 +12,6 @@ implementations:
   Ada: {algorithm: dpsgd, graph: "ada:over=20", learning_rates: [0.0001403]}
   pairs: {algorithm: dpsgd, graph: "base_k:k=1", learning_rates: [0.00009921]}
   node_peers: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.0001984]}
-  gossip: {algorithm: adaptive_groups, learning_rates: [0.0001984]}
   Ada_by_feedback: {algorithm: dpsgd, graph: "ada_feedback:target=0.01", learning_rates: [0.0001403]}
   Ada_by_distance:
     algorithm: dpsgd
@@ -24,7 +23,7 @@ implementations:
   groups: {algorithm: dpsgd, graph: "base_k:k=56", learning_rates: [0.0001984]}
   random_ring_longer: {algorithm: dpsgd, graph: random_ring, epochs: 80, learning_rates: [0.0001984]}
   one_peer_longer: {algorithm: dpsgd, graph: one_peer_exponential, epochs: 80, learning_rates: [0.0001403]}
-  gossip_few_bits: {algorithm: "adaptive_groups:bits=auto,delay=true", learning_rates: [0.0001984]}
+  gossip: {algorithm: "gossip:delay=true", compression: int4, seeds: [1, 2, 3], learning_rates: [0.0001984]}
   4-bit_mean: {algorithm: allreduce, compression: int4, seeds: [1, 2, 3], learning_rates: [0.0001984]}
   torus_shared_rate: {algorithm: dpsgd, graph: torus, learning_rates: [0.0001984]}
   ring_shared_rate: {algorithm: dpsgd, graph: ring, learning_rates: [0.0001984]}

@@ -12,7 +12,6 @@ implementations:
   Ada: {algorithm: dpsgd, graph: "ada:over=20", learning_rates: [0.008333]}
   pairs: {algorithm: dpsgd, graph: "base_k:k=1", learning_rates: [0.008333]}
   node_peers: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.004167]}
-  gossip: {algorithm: adaptive_groups, learning_rates: [0.008333]}
   torus_shared_rate: {algorithm: dpsgd, graph: torus, learning_rates: [0.008333]}
   random_ring_shared_rate: {algorithm: dpsgd, graph: random_ring, learning_rates: [0.008333]}
   node_peers_shared_rate: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.008333]}

@@ -12,8 +12,7 @@ implementations:
   Ada: {algorithm: dpsgd, graph: "ada:over=20", learning_rates: [0.0008418]}
   pairs: {algorithm: dpsgd, graph: "base_k:k=1", learning_rates: [0.0004209]}
   node_peers: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.0008418]}
-  gossip: {algorithm: adaptive_groups, learning_rates: [0.00119]}
-  gossip_few_bits: {algorithm: "adaptive_groups:bits=auto,delay=true", learning_rates: [0.00119]}
+  gossip: {algorithm: "gossip:delay=true", compression: int4, seeds: [1, 2, 3], learning_rates: [0.00119]}
   4-bit_mean: {algorithm: allreduce, compression: int4, seeds: [1, 2, 3], learning_rates: [0.00119]}
   exponential_shared_rate: {algorithm: dpsgd, graph: exponential, learning_rates: [0.00119]}
   torus_shared_rate: {algorithm: dpsgd, graph: torus, learning_rates: [0.00119]}

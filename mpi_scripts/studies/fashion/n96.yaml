@@ -12,7 +12,6 @@ implementations:
   Ada: {algorithm: dpsgd, graph: "ada:over=20", learning_rates: [0.002946]}
   pairs: {algorithm: dpsgd, graph: "base_k:k=1", learning_rates: [0.001042]}
   node_peers: {algorithm: dpsgd, graph: "node_peers:ranks_per_node=4", learning_rates: [0.002946]}
-  gossip: {algorithm: adaptive_groups, learning_rates: [0.004167]}
   Ada_by_feedback: {algorithm: dpsgd, graph: "ada_feedback:target=0.01", learning_rates: [0.002946]}
   Ada_by_distance:
     algorithm: dpsgd
@@ -24,7 +23,7 @@ implementations:
   groups: {algorithm: dpsgd, graph: "base_k:k=8", learning_rates: [0.002946]}
   random_ring_longer: {algorithm: dpsgd, graph: random_ring, epochs: 80, learning_rates: [0.002083]}
   one_peer_longer: {algorithm: dpsgd, graph: one_peer_exponential, epochs: 160, learning_rates: [0.001473]}
-  gossip_few_bits: {algorithm: "adaptive_groups:bits=auto,delay=true", learning_rates: [0.004167]}
+  gossip: {algorithm: "gossip:delay=true", compression: int4, seeds: [1, 2, 3], learning_rates: [0.004167]}
   4-bit_mean: {algorithm: allreduce, compression: int4, seeds: [1, 2, 3], learning_rates: [0.004167]}
   exponential_shared_rate: {algorithm: dpsgd, graph: exponential, learning_rates: [0.004167]}
   torus_shared_rate: {algorithm: dpsgd, graph: torus, learning_rates: [0.004167]}

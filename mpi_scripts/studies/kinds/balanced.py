@@ -13,7 +13,7 @@ import torch
 
 from hvd_gossip.dbench import statistics
 from mpi_scripts.studies.kinds.models import KINDS, with_optimizer
-from mpi_scripts.studies.kinds.runs import FEW_BITS, FILE, FOUR_BITS, SEEDS, Run, first_run, search, train
+from mpi_scripts.studies.kinds.runs import FILE, FOUR_BITS, GOSSIP, SEEDS, Run, first_run, search, train
 from mpi_scripts.studies.pages.layout import margin_text
 from mpi_scripts.studies.results import Results, Row, cell, number
 
@@ -38,7 +38,7 @@ def main() -> None:
 
     for name in arguments.kinds:
         best = search(first_run(name, 16), row_of)
-        for method, algorithm in {"4-bit mean": FOUR_BITS, "gossip": FEW_BITS}.items():
+        for method, algorithm in {"4-bit mean": FOUR_BITS, "gossip": GOSSIP}.items():
             runs = [replace(best, algorithm=algorithm, seed=seed) for seed in arguments.seeds]
             balanced = np.array([train(run, is_balanced=True)["loss"] for run in runs])
             excess = 100 * (balanced / [number(row_of(run), "loss") for run in runs] - 1)

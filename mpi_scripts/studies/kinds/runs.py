@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.balance.shares import divide
 from hvd_gossip.graphs.fitted_ada import ADA, Length, dense_start, fitted_ada
 from hvd_gossip.graphs.registry import AUTO
@@ -28,9 +29,7 @@ ALLREDUCE = "allreduce"
 FOUR_BITS = "int4"
 """Stands for allreduce with this compression: the 4-bit mean, which scripts take between nodes by default."""
 GOSSIP = "auto"
-"""The simulator's default."""
-FEW_BITS = "adaptive_groups:bits=auto,delay=true"
-"""What gossip does between nodes."""
+"""The simulator's default. Each replica counts as a node, so gossip takes late steps in 4 bits."""
 SEEDS = (1, 2, 3)
 TOLERANCE = 1.0
 """In percent. If the 4-bit mean is further from allreduce on average over `SEEDS`, it runs with `more_seeds`."""
@@ -69,7 +68,7 @@ class SharingSimulator(Simulator):
     """A simulator that updates equal replicas once and copies the result, which saves most of the time of Muon."""
 
     def finish_step(self, update: Callable[[], None], mixer: Mixer | None = None) -> None:
-        is_repeated = self.algorithm.centralized and not self.optimizers.stacked
+        is_repeated = has_equal_replicas(self.algorithm) and not self.optimizers.stacked
         super().finish_step(self.update_first if is_repeated else update, mixer)
 
     def update_first(self) -> None:
@@ -115,7 +114,7 @@ def build_simulator(run: Run, model: nn.Module, replicas: int, is_balanced: bool
     if run.algorithm == FOUR_BITS:
         method = {"algorithm": ALLREDUCE, "compression": FOUR_BITS}
     graph = fitted_ada(dense_start(replicas), Length("round", run.steps)) if run.graph == ADA else run.graph
-    return SharingSimulator(
+    simulator = SharingSimulator(
         model,
         replicas,
         partial(OPTIMIZERS[kind.optimizer], lr=run.rate),
@@ -127,6 +126,8 @@ def build_simulator(run: Run, model: nn.Module, replicas: int, is_balanced: bool
         clip_norm=kind.max_norm,
         **method,
     )
+    simulator.span_nodes()
+    return simulator
 
 
 def train(run: Run, *, may_merge: bool = True, is_balanced: bool = False) -> dict[str, object]:
@@ -168,6 +169,7 @@ def train(run: Run, *, may_merge: bool = True, is_balanced: bool = False) -> dic
         "loss": evaluate(kind, simulator.stack.averaged()),
         "first_replica_loss": evaluate(kind, simulator.stack.replica(0)) if run.has_constant_rate else None,
         "bytes": allreduce_bytes(run, simulator) if is_merged else simulator.traffic.bytes,
+        "late_part": simulator.feedback.summary()["delayed_part"] if run.algorithm == GOSSIP else None,
         "cpu_seconds": round(time.process_time() - start, 1),
     }
 

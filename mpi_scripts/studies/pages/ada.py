@@ -15,7 +15,7 @@ SCALES = [96, 1008]
 LONGER = ["random ring", "one peer"]
 NAMES = [
     *("Ada", "Ada by feedback", "Ada by distance", "Ada, dense late"),
-    *("lattice", "random regular", "groups", "exponential", "allreduce", *LONGER, "gossip"),
+    *("lattice", "random regular", "groups", "exponential", "allreduce", *LONGER),
     *(f"{name}, longer" for name in LONGER),
 ]
 

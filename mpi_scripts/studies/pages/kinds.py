@@ -14,7 +14,6 @@ import numpy as np
 from hvd_gossip.dbench import statistics
 from mpi_scripts.studies.kinds.models import KINDS
 from mpi_scripts.studies.kinds.runs import (
-    FEW_BITS,
     FILE,
     FOUR_BITS,
     GOSSIP,
@@ -32,7 +31,7 @@ from mpi_scripts.studies.kinds.runs import (
 from mpi_scripts.studies.pages.layout import Table, margin_text, signed
 from mpi_scripts.studies.results import Results
 
-METHODS = {FOUR_BITS: "4-bit mean", GOSSIP: "gossip, exact", FEW_BITS: "gossip, few bits"}
+METHODS = {FOUR_BITS: "4-bit mean", GOSSIP: "gossip"}
 """The name of each algorithm in the tables."""
 GRAPHS = {"ada": "Ada, dense start", "exponential": "exponential", "random_ring": "random ring", "ring": "ring"}
 GRAPH_ALGORITHMS = ("gossip", "dpsgd")
@@ -59,12 +58,14 @@ class Comparison(NamedTuple):
         loss: the mean test loss of allreduce.
         excess: by how many percent the algorithm's loss is higher, for each seed.
         traffic: its bytes, relative to those of allreduce.
+        late_part: the fraction of its steps that were late.
     """
 
     run: Run
     loss: float
     excess: np.ndarray
     traffic: float
+    late_part: float
 
 
 def comparisons(results: Results) -> Iterator[Comparison]:
@@ -75,7 +76,8 @@ def comparisons(results: Results) -> Iterator[Comparison]:
             if all(replace(run, seed=seed).command in results.rows for seed in SEEDS):
                 loss = column(results, baseline, "loss").mean()
                 traffic = column(results, run, "bytes").sum() / column(results, baseline, "bytes").sum()
-                yield Comparison(run, loss, excess_losses(results, run, baseline), traffic)
+                late_part = column(results, run, "late_part").mean() if algorithm == GOSSIP else 0.0
+                yield Comparison(run, loss, excess_losses(results, run, baseline), traffic, late_part)
 
 
 def description(run: Run) -> list[str]:
@@ -104,21 +106,24 @@ def baselines(results: Results, *algorithms: str) -> list[Run]:
 def models_table(found: Sequence[Comparison]) -> Table:
     """Return a row for each comparison."""
     table = [["model", "optimizer", "replicas", "group", "method", "loss of allreduce", "difference (%)", "bytes"]]
-    for run, loss, excess, traffic in found:
+    table[0].append("late steps (%)")
+    for run, loss, excess, traffic, late_part in found:
         setting = [*description(run), KINDS[run.kind].half, METHODS[run.algorithm]]
-        table.append([*setting, f"{loss:#.3g}", range_text(excess), f"{traffic:.3f}"])
+        table.append([*setting, f"{loss:#.3g}", range_text(excess), f"{traffic:.3f}", f"{100 * late_part:.0f}"])
     return table
 
 
 def summary_table(found: Sequence[Comparison]) -> Table:
     """Return a row for each algorithm, over all settings whose models train from scratch."""
-    table = [["", "settings", "mean (%)", "worst (%)", "median bytes"]]
+    table = [["", "settings", "mean (%)", "worst (%)", "median bytes", "median late steps (%)"]]
     for algorithm, name in METHODS.items():
         own = [each for each in found if each.run.algorithm == algorithm and not KINDS[each.run.kind].is_pretrained]
         if own:
             means = [float(each.excess.mean()) for each in own]
             traffic = np.median([each.traffic for each in own])
-            table.append([name, str(len(own)), mean_text(means), signed(max(means), "+.1f"), f"{traffic:.2f}"])
+            late_part = np.median([each.late_part for each in own])
+            cells = [mean_text(means), signed(max(means), "+.1f"), f"{traffic:.2f}", f"{100 * late_part:.0f}"]
+            table.append([name, str(len(own)), *cells])
     return table
 
 
@@ -135,7 +140,7 @@ def more_seeds_table(results: Results) -> Table:
 
 
 def constant_rate_table(results: Results) -> Table:
-    """Return how the mean model and the first replica compare with allreduce, with few bits and without a decay."""
+    """Return how the mean model and the first replica compare with allreduce, with gossip and without a decay."""
     table = [["model", "learning rate", "allreduce", "mean model (%)", "replica of rank 0 (%)"]]
     for name in CONSTANT_RATE_KINDS:
         first = first_run(name, CONSTANT_RATE_REPLICAS, has_constant_rate=True)
@@ -143,7 +148,7 @@ def constant_rate_table(results: Results) -> Table:
             continue
         baseline = search(first, partial(stored_row, results))
         losses = column(results, baseline, "loss")
-        run = replace(baseline, algorithm=FEW_BITS)
+        run = replace(baseline, algorithm=GOSSIP)
         ratios = [column(results, run, loss) / losses for loss in ("loss", "first_replica_loss")]
         cells = [range_text(100 * (ratio - 1)) for ratio in ratios]
         table.append([KINDS[name].title, f"{baseline.rate:g}", f"{losses.mean():#.3g}", *cells])

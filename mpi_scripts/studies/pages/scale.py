@@ -26,8 +26,6 @@ from mpi_scripts.studies.results import Records, number
 
 SCALES = [12, 24, 96, 336, 1008]
 SPARSE = ["exponential", "torus", "ring", "one peer", "random ring", "Ada", "pairs", "node peers"]
-COMPARED = [*SPARSE, "gossip"]
-"""Adaptive gossip is more than a graph, so it does not count in the correlations."""
 LARGE_SCALES = [96, 336, 1008]
 ON_GRAPHS = {
     "Ada, dense start": "Ada dense",
@@ -43,7 +41,7 @@ def read(folder: Path) -> tuple[Cells, Cells]:
     tuned, common = {}, {}
     for n in SCALES:
         records = Records(f"fashion/n{n}", folder)
-        for name in ("allreduce", *COMPARED):
+        for name in ("allreduce", *SPARSE):
             tuned[name, n] = records[name]
             # A graph has no second run if its tuned rate is that of allreduce.
             common[name, n] = records.get(f"{name}, shared rate") or records[name]
@@ -52,7 +50,7 @@ def read(folder: Path) -> tuple[Cells, Cells]:
 
 def from_allreduce(cells: Cells) -> dict[tuple[str, int], Difference]:
     """Return each graph's difference from allreduce at its scale."""
-    keys = [(name, n) for name in COMPARED for n in SCALES]
+    keys = [(name, n) for name in SPARSE for n in SCALES]
     return paired({(name, n): (accuracies(cells[name, n]), accuracies(cells["allreduce", n])) for name, n in keys})
 
 
@@ -62,7 +60,7 @@ def accuracy_table(cells: Cells) -> Table:
     return [
         ["replicas", *(f"{n:,}" for n in SCALES)],
         ["allreduce", *(f"{np.mean(accuracies(cells['allreduce', n])):.1f} %" for n in SCALES)],
-        *([name, *(difference_text(found[name, n]) for n in SCALES)] for name in COMPARED),
+        *([name, *(difference_text(found[name, n]) for n in SCALES)] for name in SPARSE),
     ]
 
 
@@ -109,7 +107,7 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
 def loss_table(tuned: Cells) -> Table:
     """Return what each implementation loses from the smallest scale to the largest, and its worst replica there."""
     least, most = SCALES[0], SCALES[-1]
-    names = ["allreduce", *COMPARED]
+    names = ["allreduce", *SPARSE]
     found = paired({name: (accuracies(tuned[name, most]), accuracies(tuned[name, least])) for name in names})
 
     def mean(name: str, column: str) -> float:
@@ -152,7 +150,7 @@ def pictures(folder: Path) -> dict[str, Any]:
     figure = plotting.blank_figure(10.5, 4.1)
     by_scale, *others = figure.subplots(1, 3, width_ratios=(3, 2, 2))
     found, most = from_allreduce(tuned), SCALES[-1]
-    for index, name in enumerate(COMPARED):
+    for index, name in enumerate(SPARSE):
         # Side by side, or the bars would cover each other.
         places = [n * 1.05 ** (index - 4) for n in SCALES]
         draw_intervals(by_scale, index, name, places, [found[name, n].interval for n in SCALES])

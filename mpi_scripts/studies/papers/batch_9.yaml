@@ -12,7 +12,6 @@ implementations:
   Ada_corrected: {algorithm: "dpsgd:correct_momentum=true", graph: "ada:over=9"}
   random_ring_corrected: {algorithm: "dpsgd:correct_momentum=true", graph: random_ring}
   gossip_Ada_dense: {algorithm: gossip, graph: ada}
-  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
 scales: [96]
 seeds: [1, 2, 3]
 learning_rates: [0.004, 0.008]

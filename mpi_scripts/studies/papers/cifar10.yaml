@@ -4,7 +4,6 @@
 folder: runs/cifar10
 implementations:
   allreduce: {algorithm: allreduce, seeds: [1, 2], scales: [96]}
-  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true", seeds: [1, 2]}    # as it runs between nodes
   Ada: {algorithm: dpsgd, graph: "ada:over=20", seeds: [1, 2]}
   Ada_dense: {algorithm: dpsgd, graph: "ada:k0=95,over=20"}                     # starts with the complete graph
   # The warmup ends with 80 neighbors, so the peak learning rate is about the same as in the other runs.

@@ -29,7 +29,6 @@ NAMES = {
     "Ada_corrected": "Ada, corrected momentum",
     "random_ring_corrected": "random ring, corrected momentum",
     "gossip_Ada_dense": "gossip on Ada's dense start",
-    "gossip": "gossip (quantized global average)",
 }
 """The name in the manual of each implementation but the baseline."""
 NEEDED = (
@@ -45,7 +44,7 @@ NEEDED = (
 )
 """The entries of a record that are kept of a run that tunes the learning rate."""
 REPORTED = ("lr", "neighbors_per_step", "dispersion", "dispersion_after_averaging", "gini_by_layer")
-OF_GOSSIP = ("gain", "group_size", "group_steps", "excess_loss", "bits", "delayed_part")
+OF_GOSSIP = ("gain",)
 
 
 def store(source: Path) -> None:

@@ -21,7 +21,6 @@ implementations:
     data: {sharding: dynamic}
     clock: {stragglers: "slow:rank=0,factor=10"}
     learning_rates: [0.025]
-  gossip: {algorithm: adaptive_groups, clock: {ranks_per_node: null}, learning_rates: [0.1]}
 scales: [64]
 seeds: [1, 2, 3, 4, 5]
 options:

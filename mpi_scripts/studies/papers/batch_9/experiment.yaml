@@ -23,8 +23,6 @@ implementations:
   gossip_Ada_dense:
     algorithm: gossip
     graph: ada
-  gossip:
-    algorithm: adaptive_groups:bits=auto,delay=true
 scales:
 - 96
 seeds:

@@ -7,11 +7,6 @@ implementations:
     - 2
     scales:
     - 96
-  gossip:
-    algorithm: adaptive_groups:bits=auto,delay=true
-    seeds:
-    - 1
-    - 2
   Ada:
     graph: "ada:over=20"
     seeds:

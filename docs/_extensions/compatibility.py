@@ -65,7 +65,6 @@ IN_MATRIX = ("``overlap``", "``compression=fp16``", "``fit_to_link``", "``group_
 REQUIRED = {"periodic_gossip": ":period=2", "periodic_global_average": ":period=2"}
 """Options that have no default."""
 VARIANTS = {
-    "adaptive_groups": ["bits=auto"],
     "diloco": ["delay=1"],
     "dpsgd": ["order=awc", "correct_momentum=true"],
     "gradient_tracking": ["order=atc"],
@@ -78,7 +77,7 @@ VARIANTS = {
 def methods() -> dict[str, Algorithm]:
     """Return the algorithms and their variants by title."""
     found = {}
-    for name in sorted(ALGORITHMS):
+    for name in sorted([*ALGORITHMS, "gossip"]):
         found[name] = algorithm(name + REQUIRED.get(name, ""))
         for option in VARIANTS.get(name, ()):
             variant = f"{name}:{option}"

@@ -79,19 +79,19 @@ METHODS = [
         arrivals=[265],
     ),
     Method(
-        "Gossip between nodes",
-        "Replicas differ. A rank waits for all ranks, but one step later whenever that is safe.",
+        "Gossip between nodes: a late step",
+        "Replicas differ by one step. A rank waits for all ranks, but one step later.",
         False,
         [
             *PASSES,
-            Box("network", 0, 210, "the last step's|average", NEXT_STEP),
-            Box("rank", 200, 280, "apply the|average", AVERAGE),
-            Box("rank", 280, 380, "update with|own gradient"),
-            Box("network", 370, 590, "changes of the parameters|in 1 to 5 bits", AVERAGE),
-            Box("rank", 380, 650, "next step", NEXT_STEP),
+            Box("network", 0, 210, "the last step's|mean", NEXT_STEP),
+            Box("rank", 200, 310, "update with|the last mean", AVERAGE),
+            Box("rank", 310, 420, "look ahead with|own gradient"),
+            Box("network", 300, 530, "gradients in 4 bits", AVERAGE),
+            Box("rank", 420, 650, "next step", NEXT_STEP),
         ],
-        sends=[375],
-        arrivals=[205, 585],
+        sends=[305],
+        arrivals=[205, 525],
     ),
 ]
 

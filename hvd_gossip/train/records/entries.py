@@ -213,7 +213,7 @@ def probe_entries(probes: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def cost_entries(group: ProcessGroup, current: EpochState, samples: int, nodes: Sequence[int]) -> dict[str, Any]:
-    """Return what the steps of an epoch cost: the most of any process, or their mean; all processes call it.
+    """Return what the steps of an epoch cost. All processes call it, and traffic is their mean, as in a simulation.
 
     Args:
         group: the processes.
@@ -232,9 +232,9 @@ def cost_entries(group: ProcessGroup, current: EpochState, samples: int, nodes: 
     return {
         "steps_taken": steps,
         **({} if math.isnan(between_nodes) else {"inter_node_bytes_per_step": between_nodes}),
-        "bytes_per_step": max(sizes) / steps,
-        "messages_per_step": max(messages) / steps,
-        "neighbors_per_step": max(neighbors) / steps,
+        "bytes_per_step": sum(sizes) / len(sizes) / steps,
+        "messages_per_step": sum(messages) / len(messages) / steps,
+        "neighbors_per_step": sum(neighbors) / len(neighbors) / steps,
         "seconds": max(times),
         "samples": samples,
         "data_seconds": max(loading),

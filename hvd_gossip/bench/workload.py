@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain, count
 
 import torch
 from torch import Tensor, nn
@@ -18,9 +19,9 @@ from hvd_gossip.tasks import Metric, Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.text import PERPLEXITY
 from hvd_gossip.train.backends.loading import loader_options
-from hvd_gossip.train.backends.sampling import DirichletSampler
+from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.optimizers import create_optimizer
-from hvd_gossip.train.options import OptimizerConfig
+from hvd_gossip.train.options import DataConfig, OptimizerConfig
 from hvd_gossip.utils import spec_string
 
 __all__ = ["Workload", "full_accuracy", "rate_factor"]
@@ -86,8 +87,8 @@ class Workload:
             raise ValueError(
                 f"Task {self.task.name!r} has too few samples for one batch per rank. Reduce --batch_size."
             )
-        if config.dirichlet and not all(len(self._skewed(config.seed, rank)) for rank in range(size)):
-            raise ValueError(f"--dirichlet {config.dirichlet:g} leaves a rank without samples. Increase it.")
+        if config.dirichlet:
+            skew_labels(self.task)
 
     def new_model(self, seed: int) -> nn.Module:
         """Return the initial model of a seed."""
@@ -101,20 +102,22 @@ class Workload:
     def batches(self, seed: int, rank: int) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield a rank's whole batches, epoch after epoch."""
         task = self.task
-        batch_size = self._config.batch_size
-        common = torch.Generator().manual_seed(seed)
         own = torch.Generator().manual_seed((seed + 1) * self._size + rank)
-        skewed = self._skewed(seed, rank) if self._config.dirichlet else None
-        if skewed is not None:
-            # A small shard is repeated until it lasts as long as the epochs of all ranks.
-            skewed = skewed.repeat(math.ceil(len(task.train) / len(skewed)))
+        for samples in self._samples(seed, rank):
+            inputs, targets = task.train.__getitems__(samples)
+            yield task.augment(inputs, own) if task.augment else inputs, targets
+
+    def _samples(self, seed: int, rank: int) -> Iterator[list[int]]:
+        batch_size = self._config.batch_size
+        steps = len(self.task.train) // (self._size * batch_size)
+        if self._config.dirichlet:
+            data = DataConfig(batch_size=batch_size, dirichlet=self._config.dirichlet)
+            skewed = Batches(self.task, data, self._size, rank, seed, length=steps * batch_size * self._size)
+            yield from chain.from_iterable(map(skewed.epoch, count()))
+        common = torch.Generator().manual_seed(seed)
         while True:
-            shard = torch.randperm(len(task.train), generator=common)[rank :: self._size]
-            if skewed is not None:
-                shard = skewed[torch.randperm(len(skewed), generator=own)]
-            for begin in range(0, len(task.train) // (self._size * batch_size) * batch_size, batch_size):
-                inputs, targets = task.train.__getitems__(shard[begin : begin + batch_size].tolist())
-                yield task.augment(inputs, own) if task.augment else inputs, targets
+            shard = torch.randperm(len(self.task.train), generator=common)[rank :: self._size]
+            yield from shard[: steps * batch_size].view(steps, batch_size).tolist()
 
     def balanced_batches(self, seed: int, rank: int) -> Iterator[tuple[Tensor, Tensor, float]]:
         """Yield a rank's parts of the global batches with their weights. The first epoch is that of `batches`."""
@@ -127,9 +130,3 @@ class Workload:
         while True:
             for inputs, targets in loader:
                 yield task.augment(inputs, own) if task.augment else inputs, targets, loader.weight
-
-    def _skewed(self, seed: int, rank: int) -> Tensor:
-        """Return the samples of a rank's non-IID shard."""
-        concentration = float(self._config.dirichlet or 0)
-        sampler = DirichletSampler(skew_labels(self.task), concentration, self._size, rank, seed)
-        return torch.from_numpy(sampler.indices)

@@ -60,8 +60,8 @@ def ada_graph(config: TrainConfig, n: int, rule: adaptive_graph.AdaRule) -> str:
 def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, reference_n: int) -> int:
     """Return the number of whole epochs whose steps come closest to those of the reference, at least 1."""
     assert reference.epochs is not None
-    steps = reference.epochs * max(shard_lengths(reference, reference_n))
-    return max(1, round(steps / max(shard_lengths(config, n))))
+    steps = reference.epochs * steps_per_epoch(reference, reference_n)
+    return max(1, round(steps / steps_per_epoch(config, n)))
 
 
 def epochs_of_equal_bytes(config: TrainConfig, n: int, reference: TrainConfig) -> int:
@@ -104,8 +104,7 @@ class Spending:
 
     def __init__(self, config: TrainConfig, n: int, quantity: str) -> None:
         self._config, self._quantity, self._method = resolved(config, n)[0], quantity, setup.method_of(config)
-        lengths = shard_lengths(config, n)
-        self._steps = -(-sum(lengths) // len(lengths)) if self._method.asynchronous else max(lengths)
+        self._steps = steps_per_epoch(config, n)
         options = configuration.folder_options(vars(config.data))
         is_own = self._config.optimizer.name == OWN
         self._parameters, name = measure_model(config.task, config.data.folder, self._config.model, is_own, **options)
@@ -129,13 +128,11 @@ class Spending:
         return bisect.bisect(range(1, MAX_EPOCH_FACTOR * reference.epochs + 1), budget, key=self.within)
 
 
-def shard_lengths(config: TrainConfig, n: int) -> list[int]:
-    """Return the batches of each shard; of the first one only where no skew makes them differ."""
+def steps_per_epoch(config: TrainConfig, n: int) -> int:
+    """Return the steps in an epoch."""
     config, task = resolved(config, n)
-    data = config.data
-    length = setup.count_epoch_samples(config, n)
-    replicas = range(n if data.dirichlet else 1)
-    return [len(Batches(task, data, n, replica, config.seed, length=length)) for replica in replicas]
+    data = dataclasses.replace(config.data, dirichlet=None)
+    return len(Batches(task, data, n, 0, config.seed, length=setup.count_epoch_samples(config, task, n)))
 
 
 @lru_cache(maxsize=16)

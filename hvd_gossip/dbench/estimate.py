@@ -103,7 +103,7 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             trial = trials[workload]
             each = 0 if config.evaluate == "averaged" else evaluation.count_replica_samples(config, task)
             tested = math.ceil(config.epochs / config.evaluate_every) * (len(task.test) + spec.n * each)
-            trained = config.epochs * (setup.count_epoch_samples(config, spec.n) or len(task.train))
+            trained = config.epochs * (setup.count_epoch_samples(config, task, spec.n) or len(task.train))
             work = (trained + FORWARD_PART * tested) * trial.sample_seconds
             seconds.append(work / (1 if is_simulated else spec.n) + config.epochs * EPOCH_SECONDS + RUN_SECONDS)
             checkpoint = spec.n * (trial.model_bytes + trial.state_bytes)

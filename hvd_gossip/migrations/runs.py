@@ -133,7 +133,7 @@ class Conventions(NamedTuple):
         fits_metric: whether the loss replaces the default metric of a model that is no classifier.
         expects_conditional_layers: whether batches and simulated optimizers allow for layers that do not always run.
         keeps_16_bits: whether the model of a task file is trained in the dtypes that its constructor has chosen.
-        rules: 2 since release 0.8.0, and 1 before. The properties say what depends on it.
+        rules: 3 since release 0.8.0, 2 during its development, and 1 before. The properties say what depends on it.
     """
 
     reads_text_verbatim: bool = False
@@ -141,7 +141,7 @@ class Conventions(NamedTuple):
     fits_metric: bool = True
     expects_conditional_layers: bool = True
     keeps_16_bits: bool = False
-    rules: int = 2
+    rules: int = 3
 
     @property
     def trains_in_float32(self) -> bool:
@@ -167,6 +167,11 @@ class Conventions(NamedTuple):
     def checks_recipes(self) -> bool:
         """Whether metrics of whole batches, schedules that end early, and state that cannot be saved are refused."""
         return self.rules >= 2
+
+    @property
+    def fills_skewed_batches(self) -> bool:
+        """Whether each non-IID shard gives a full batch in every step, instead of waiting for the largest one."""
+        return self.rules >= 3
 
 
 def conventions_of(about: Mapping[str, Any]) -> Conventions:

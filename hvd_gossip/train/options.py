@@ -26,7 +26,8 @@ class DataConfig:
     accumulation: PositiveInt | None = None
     """Number of batches whose gradients each replica accumulates for one step (default: from the task's recipe)."""
     dirichlet: PositiveFloat | None = None
-    """Dirichlet concentration for non-IID data, e.g. 0.1 for strong label skew (default: equal IID shards)."""
+    """Dirichlet concentration for non-IID data, e.g. 0.1 for strong label skew (default: equal IID shards). Each
+    replica takes a full batch in every step, and repeats its shard if that is small."""
     sharding: Literal["static", "balanced", "dynamic"] = "static"
     """With static, each replica has its own shard. With balanced, faster ranks take a larger share of each global
     batch. With dynamic (for adpsgd), replicas draw batches from a shared order, so faster ones take more batches."""

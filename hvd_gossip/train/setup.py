@@ -21,7 +21,8 @@ from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.algorithms.registry import MEAN
-from hvd_gossip.graphs import Schedule, schedule
+from hvd_gossip.graphs import AdaFeedback, Schedule, schedule
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.migrations.runs import Conventions, earlier_gossip_folder, has_fallen_back
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
@@ -30,7 +31,7 @@ from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.train import adaptive_graph, config as configuration, own_recipe, recipe
-from hvd_gossip.train.adaptive_graph import AdaRule
+from hvd_gossip.train.adaptive_graph import AdaRule, check_own_schedule
 from hvd_gossip.train.neighbors import count_neighbors
 from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, TrainConfig
@@ -117,7 +118,7 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
     recipe.check_rate(config, task)
     task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
     own_recipe.check_options(resolved, task)
-    epoch_samples = count_epoch_samples(resolved, n)
+    epoch_samples = count_epoch_samples(resolved, task, n)
     steps = count_steps(resolved, task, n)
     ada_rule = ada_rule or adaptive_graph.choose_rule(resolved, n)
     spec = adaptive_graph.fit_to_length(resolved, method_of(config), steps, ada_rule)
@@ -137,13 +138,14 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
 def count_steps(config: TrainConfig, task: Task, n: int) -> int:
     """Return the number of steps of a run on equal shards, whose recipe is filled in."""
     assert config.epochs
-    samples = count_epoch_samples(config, n) or len(task.train)
+    samples = count_epoch_samples(config, task, n) or len(task.train)
     return config.epochs * math.ceil(math.ceil(samples / n) / config.data.step_samples)
 
 
-def count_epoch_samples(config: TrainConfig, n: int) -> int | None:
+def count_epoch_samples(config: TrainConfig, task: Task, n: int) -> int | None:
     """Return the samples in an epoch of a given number of steps, or None if an epoch is a pass over the data.
 
+    Non-IID shards differ in size, so their epoch has the steps of equal shards, with a full batch from each replica.
     A run that keeps the epochs of another one also keeps their samples, so that it neither repeats nor skips any.
 
     Raises:
@@ -158,10 +160,13 @@ def count_epoch_samples(config: TrainConfig, n: int) -> int | None:
             if steps != config.steps_per_epoch:
                 raise ValueError(f"--keep_epochs needs the epochs of {run}. Set --steps_per_epoch {steps}.")
             return run_folder.read_about(run).get("epoch_samples")
-    samples = (config.steps_per_epoch or 0) * config.data.step_samples * n
+    steps = config.steps_per_epoch or 0
+    if config.data.dirichlet and not steps and run_folder.read_conventions(first_part(config, n)).fills_skewed_batches:
+        steps = math.ceil(len(task.train) / (n * config.data.step_samples))
+    samples = steps * config.data.step_samples * n
     if samples > MAX_EPOCH_SAMPLES:
         raise ValueError(
-            f"An epoch may have at most {MAX_EPOCH_SAMPLES:,} samples, but {config.steps_per_epoch:,} steps of {n:,} "
+            f"An epoch may have at most {MAX_EPOCH_SAMPLES:,} samples, but {steps:,} steps of {n:,} "
             f"replicas have {samples:,}. Lower --steps_per_epoch, and raise --epochs."
         )
     return samples or None
@@ -354,6 +359,8 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     # A simulation or a single rank survives with any backend, so only the optimizer checks it against `on_failure`.
     compression = COMPRESSION_DTYPES.get(config.compression)
     check_options(method, Options(compression=compression, allreduce_backend=config.allreduce_backend))
+    if needs_feedback(graph) and not isinstance(graph, AdaFeedback):
+        check_own_schedule(config, method, graph)
     if not method.centralized:
         method.prepare(graph)
     return method, graph

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
+from hvd_gossip.graphs.adaptive import needs_feedback
+from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout, check_same_layout, check_same_settings

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.schedules import needs_feedback
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.train import recipe
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.own_recipe import OwnScheduler

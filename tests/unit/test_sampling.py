@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from itertools import chain
 
 import numpy as np
@@ -89,17 +90,14 @@ def test_dirichlet_shards_partition_the_data(
 ) -> None:
     found = shards(torch.tensor(labels), concentration, size, seed, epoch)
     assert sorted(chain(*found)) == list(range(len(labels)))
+    assert all(found) or len(labels) < size
 
 
-def test_a_tiny_concentration_leaves_shards_empty_and_they_can_be_trained_on() -> None:
+def test_only_the_rule_of_earlier_releases_leaves_shards_empty() -> None:
     labels = numbered(30).labels
-    found = shards(labels, 1e-4, 8, seed=3)
+    assert all(shards(labels, 1e-4, 8, seed=3))
     # Each of the three labels goes to one replica as a whole.
-    assert sum(bool(shard) for shard in found) <= 3
-    empty = found.index([])
-    made = batches(30, 8, empty, seed=3, dirichlet=1e-4)
-    assert len(made) == 0
-    assert made.indices(0) == []
+    assert sum(bool(DirichletSampler(labels, 1e-4, 8, rank, 3, allows_empty=True)) for rank in range(8)) <= 3
 
 
 def test_a_large_concentration_gives_even_shards() -> None:
@@ -113,7 +111,8 @@ def test_concentration_decides_how_unlike_the_shards_are() -> None:
     """The variance of a Dirichlet part is (n - 1)/(n^2 (n a + 1)): measured over many seeds."""
     labels, size = torch.zeros(1000, dtype=torch.int64), 4
     for concentration in (0.1, 1.0, 10.0):
-        parts = np.array([[len(s) / 1000 for s in shards(labels, concentration, size, seed)] for seed in range(300)])
+        drawn = partial(DirichletSampler, labels, concentration, size, allows_empty=True)
+        parts = np.array([[len(drawn(rank, seed)) / 1000 for rank in range(size)] for seed in range(300)])
         expected = (size - 1) / (size**2 * (size * concentration + 1))
         assert parts.var() == pytest.approx(expected, rel=0.25)
         assert parts.mean(axis=0) == pytest.approx(np.full(size, 1 / size), abs=0.1)

@@ -74,7 +74,8 @@ class EpochSampler(Sampler[int]):
 class DirichletSampler(EpochSampler):
     """Shards skewed by label: of each label, a replica gets a part drawn from a symmetric Dirichlet distribution.
 
-    Every sample belongs to exactly one replica. Shards differ in size and may be empty.
+    Every sample belongs to exactly one replica, and shards differ in size. A replica that would get no sample takes
+    half of the largest class of the largest shard.
 
     Args:
         labels: int64 of shape [samples].
@@ -83,27 +84,50 @@ class DirichletSampler(EpochSampler):
         rank: this replica.
         seed: determines the shards and, with the epoch, their order.
         length: the number of samples in this replica's epoch (default: its shard).
+        allows_empty: whether a shard may stay empty, as in runs of earlier releases.
 
     Source: Hsu, Qi and Brown, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
     Classification (2019), arXiv:1909.06335.
     """
 
     def __init__(
-        self, labels: Tensor, concentration: float, size: int, rank: int, seed: int, length: int | None = None
+        self,
+        labels: Tensor,
+        concentration: float,
+        size: int,
+        rank: int,
+        seed: int,
+        length: int | None = None,
+        allows_empty: bool = False,
     ) -> None:
         generator = np.random.Generator(np.random.PCG64([seed, 0]))
-        shard: list[np.ndarray] = []
         order = np.argsort(as_array(labels), axis=None, kind="stable")
-        _, counts = np.unique(as_array(labels), return_counts=True)
-        for members in map(generator.permutation, np.split(order, counts.cumsum()[:-1])):
+        _, totals = np.unique(as_array(labels), return_counts=True)
+        classes = []
+        counts = np.zeros((len(totals), size), np.int64)
+        for row, members in zip(counts, np.split(order, totals.cumsum()[:-1]), strict=True):
+            classes.append(generator.permutation(members))
             parts = generator.dirichlet(np.full(size, concentration)).cumsum()[:-1]
-            bounds = np.r_[0, np.round(parts * len(members)).astype(int), len(members)]
-            shard.append(members[bounds[rank] : bounds[rank + 1]].copy())
+            row[:] = np.diff(np.r_[0, np.round(parts * len(members)).astype(int), len(members)])
+        if not allows_empty:
+            fill_empty_shards(counts)
+        shard = [members[row[:rank].sum() :][: row[rank]] for members, row in zip(classes, counts, strict=True)]
         self.indices = np.concatenate(shard)
         count = len(self.indices)
         length = count and (length or count)
         shuffle = partial(shuffled_by, self.indices, seed, 1, rank)
         super().__init__(partial(epoch_order, shuffle, count, length), length)
+
+
+def fill_empty_shards(counts: np.ndarray) -> None:
+    """Change the numbers of samples, of shape [classes, replicas], so that no shard is empty."""
+    sizes = counts.sum(axis=0)
+    for replica in np.flatnonzero(sizes == 0):
+        largest = sizes.argmax()
+        label = counts[:, largest].argmax()
+        moved = -(-counts[label, largest] // 2) if sizes[largest] > 1 else 0
+        counts[label, [largest, replica]] += -moved, moved
+        sizes[[largest, replica]] += -moved, moved
 
 
 def shuffled_by(samples: np.ndarray | int, *seeds: int) -> np.ndarray:
@@ -203,6 +227,7 @@ class Batches:
         is_exact: whether shards may differ by a sample in length, rather than repeat samples.
         is_shared: whether these are the batches of all replicas, from which fast ones take more.
         length: the number of samples in an epoch of all replicas (default: the training set).
+        allows_empty: as for `DirichletSampler`.
 
     Raises:
         ValueError: skewed shards of samples without labels.
@@ -218,6 +243,7 @@ class Batches:
         is_exact: bool = False,
         is_shared: bool = False,
         length: int | None = None,
+        allows_empty: bool = False,
     ) -> None:
         self.rank = rank
         self.batch_size = config.step_samples
@@ -228,7 +254,8 @@ class Batches:
         self.sampler: EpochSampler
         if config.dirichlet is not None:
             own_length = length and math.ceil(length / size)
-            self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed, own_length)
+            labels = skew_labels(task)
+            self.sampler = DirichletSampler(labels, config.dirichlet, size, rank, seed, own_length, allows_empty)
         elif is_shared:
             shuffle = lru_cache(maxsize=1)(partial(shuffled_by, count, seed, 2))
             self.sampler = EpochSampler(partial(epoch_order, shuffle, count, total), total)

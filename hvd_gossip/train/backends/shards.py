@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain, cycle, islice, repeat, takewhile, zip_longest
 from typing import Any
 
@@ -60,6 +61,7 @@ class Shards:
     ) -> None:
         self._task, self._data, self._seed = setup.task, setup.config.data, setup.config.seed
         self._epoch_samples = setup.epoch_samples
+        self._allows_empty = not setup.conventions.fills_skewed_batches
         self._loader = loader
         self._uploads = accelerator.Uploads(device)
         self._take = take
@@ -88,9 +90,8 @@ class Shards:
 
     def build(self, replica: int, is_shared: bool = False) -> Batches:
         """Return the batches of a replica, or those that all share."""
-        return Batches(
-            self._task, self._data, self.size, replica, self._seed, self._is_exact, is_shared, self._epoch_samples
-        )
+        build = partial(Batches, self._task, self._data, self.size, replica, self._seed, self._is_exact, is_shared)
+        return build(self._epoch_samples, self._allows_empty)
 
     def seed(self, own: range) -> None:
         """Give each replica the random numbers by which its inputs are augmented."""

@@ -36,7 +36,9 @@ class Digits:
         task = load("digits", None)
         self.inputs, self.labels = task.train.inputs.flatten(1), task.train.labels
         self.test_inputs, self.test_labels = task.test.inputs.flatten(1), task.test.labels
-        shards = [DirichletSampler(self.labels, concentration, n, rank, seed).indices for rank in range(n)]
+        shards = [
+            DirichletSampler(self.labels, concentration, n, rank, seed, allows_empty=True).indices for rank in range(n)
+        ]
         self.sizes = torch.tensor([len(shard) for shard in shards])
         self.samples = torch.zeros(n, max(1, int(self.sizes.max())), dtype=torch.int64)
         for row, shard in zip(self.samples, shards, strict=True):

@@ -18,9 +18,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import torch
-from torch import Tensor
-
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import max_rate
 from hvd_gossip.algorithms.requirements import Capabilities
@@ -66,8 +63,8 @@ class AdaptivePeriod(Algorithm):
         shares_state=True,
         has_state_per_parameter=True,
         supports_shards=False,
-        ignores_graph=True,
     )
+    averages_globally = True
 
     def __init__(self, period: int = 4, initial: int = 100, low: float = 0.7, high: float = 1.3) -> None:
         self.period = check_integer("period", period, algorithm=self.name)
@@ -87,8 +84,8 @@ class AdaptivePeriod(Algorithm):
             return state._replace(steps_since_average=state.steps_since_average + 1)
         before = copies(x)
         mixer.allreduce_mean(x)
-        squares = [squared_norm(subtract(b, old)).to(x[0].device) for b, old in zip(x, before, strict=True)]
-        distance = mean_scalar(mixer, torch.stack(squares).sum(dim=0))
+        changes = [subtract(b, old, out=old) for b, old in zip(x, before, strict=True)]
+        distance = mean_scalar(mixer, local.dot(changes, changes).squeeze(-1))
         rate = max_rate(local.learning_rates())
         return self._adapt(state._replace(steps_since_average=0), distance, rate, local.step_index)
 
@@ -101,8 +98,3 @@ class AdaptivePeriod(Algorithm):
         expected = rate * state.ratio_sum / max(1, state.ratio_count)
         grows, shrinks = distance < self.low * expected, distance > self.high * expected
         return state._replace(period=max(1, state.period + grows - shrinks))
-
-
-def squared_norm(difference: Tensor) -> Tensor:
-    """Return the squared norm of each replica's values, float64."""
-    return torch.linalg.vector_norm(difference, dim=-1, dtype=difference.dtype.to_complex().to_real()).double() ** 2

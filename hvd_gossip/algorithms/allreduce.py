@@ -16,7 +16,6 @@ from typing import ClassVar
 import torch
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.dtypes import INT4, real_rows, sent_dtype
 
@@ -28,7 +27,6 @@ class Allreduce(Algorithm):
 
     name = "allreduce"
     centralized: ClassVar[bool] = True
-    capabilities = Capabilities(uses_gradient=True)
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         mixer.mix(g)

@@ -28,7 +28,7 @@ def automatic_graph(algorithm: Algorithm, nodes: Sequence[int], has_groups: bool
         >>> [automatic_graph(algorithm("dpsgd"), nodes) for nodes in ([0, 0, 0], [0, 1, 2], [0, 0, 2, 2])]
         ['exponential', 'base_k:k=1', 'node_peers:ranks_per_node=2']
     """
-    if algorithm.capabilities.streams:
+    if algorithm.streams:
         return ONE_PEER
     # Asynchronous methods have one partner at a time on any graph.
     has_choice = not (algorithm.centralized or algorithm.asynchronous or algorithm.requirements.static)

@@ -39,6 +39,7 @@ class AverageState(Wrapper):
     """
 
     name = "average_state"
+    averages_state = True
 
     def __init__(self, base: Algorithm) -> None:
         super().__init__(base)
@@ -48,7 +49,7 @@ class AverageState(Wrapper):
                 "base such as dpsgd, gradient_tracking, d2, exact_diffusion, delayed, quasi_global, local_sgd or "
                 "gossip_pga."
             )
-        if base.capabilities.corrects_momentum:
+        if base.corrects_momentum:
             raise ValueError(
                 f"algorithm {self.name!r} cannot be combined with correct_momentum, because it averages the momentum "
                 "itself. Remove one of them."
@@ -59,7 +60,6 @@ class AverageState(Wrapper):
             allows_compression=False,  # Adam's second moment must not become negative by rounding
             allows_local_steps=False,
             mixes_parameters=False,
-            averages_state=True,
             supports_shards=False,
             averages_every_step=False,  # Its averages already include the second moments
         )
@@ -70,11 +70,8 @@ class AverageState(Wrapper):
     def first_averages(self, x: Buffers, state: State) -> Sequence[Average]:
         return self.base.first_averages(x, state)
 
-    def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        return self.base.transform_gradient(x, g, local, mixer, state)
-
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        mixed = state.newest if self.base.capabilities.mixes_copy else x
+        mixed = state.newest if self.base.mixes_copy else x
         return self.base.step(x, local, StateAveragingMixer(mixer, mixed, local), state)
 
 

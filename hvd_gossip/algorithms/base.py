@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
@@ -19,6 +20,7 @@ from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requirements, check_schedule
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, assign, copies
+from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.writes import Write
 
 __all__ = ["AfterAverage", "Algorithm", "LearningRates", "LocalOptimizer", "State", "Wrapper", "assign", "copies"]
@@ -38,7 +40,9 @@ class LocalOptimizer:
     Attributes:
         update: applies the optimizer's own step, `x <- x + u(x, g)`. An algorithm calls it once per step.
         step_index: the number of steps before this one, which is the same on all replicas.
-        learning_rates: returns the optimizer's learning rates.
+        learning_rates: returns the learning rate of each buffer: a number, or a vector if its parameters differ in it.
+        gradients: returns the gradients as buffers like x, which `update` may overwrite. This needs the capability
+            `uses_gradient`, or a `transform_gradient`.
         state_tensors: returns the optimizer's state. Changing these tensors in place changes the optimizer.
         is_replaced: returns whether the scripts of all replicas have replaced parameters since the last call. All
             replicas must call it in the same steps. It is for algorithms that can only reset their state together.
@@ -49,6 +53,7 @@ class LocalOptimizer:
             optimizer or the script uses them.
         correction: feeds averages back into the momentum, or None unless the algorithm has `corrects_momentum`.
         period: the number of updates from one call of `step` to the next, which `periodic_gossip` raises.
+        add_shards: sums a tensor in place over the ranks among which this replica is sharded.
     """
 
     update: Callable[[], None]
@@ -62,6 +67,30 @@ class LocalOptimizer:
     when_averaged: Callable[[AfterAverage], None] = lambda callback: callback(None)
     correction: MomentumCorrection | None = None
     period: int = 1
+    gradients: Callable[[], Buffers] = tuple
+    add_shards: Callable[[Tensor], None] = lambda values: None
+
+    def dot(self, first: Buffers, second: Buffers) -> Tensor:
+        """Return the dot product of each replica's vectors, over all buffers and shards.
+
+        The last dimension is kept with a length of 1, so that the result can scale a buffer.
+
+        Example:
+            >>> x = [torch.tensor([[1.0, 2.0], [3.0, 4.0]]), torch.ones(2, 1)]
+            >>> LocalOptimizer(print).dot(x, x).tolist()
+            [[6.0], [26.0]]
+        """
+        products = []
+        for a, b in zip(first, second, strict=True):
+            dtype = accumulation_dtype(a.dtype)
+            products.append(torch.linalg.vecdot(a.to(dtype), b.to(dtype)).real.to(first[0].device))
+        total = sum(products[1:], products[0]).unsqueeze(-1)
+        self.add_shards(total)
+        return total
+
+    def norm(self, buffers: Buffers) -> Tensor:
+        """Return the Euclidean norm of each replica's vector, in the shape of `dot`."""
+        return self.dot(buffers, buffers).sqrt()
 
 
 class Algorithm(ABC):
@@ -92,6 +121,19 @@ class Algorithm(ABC):
     capabilities: Capabilities = Capabilities()
     uses_gain: bool | None = None
     built_from: str | None = None
+
+    # Each of these describes one or a few of the package's own algorithms, for which runners have special code.
+    streams = False  # The exchanges are fitted to the links.
+    mixes_copy = False  # The field `newest` of the state is averaged instead of x.
+    averages_state = False  # The state of the local optimizers is averaged too.
+    delays_average = False  # A step begins by applying the average that the previous step has started.
+    corrects_momentum = False  # Averages are fed back into the momentum.
+    averages_globally = False  # A graph is accepted, but never used.
+
+    @property
+    def needs_gradient(self) -> bool:
+        """Whether the gradients have to be gathered into flat buffers."""
+        return self.capabilities.uses_gradient or type(self).transform_gradient is not Algorithm.transform_gradient
 
     def prepare(self, schedule: Schedule) -> Schedule:
         """Return the schedule to average with, given the one that the user has chosen.
@@ -149,6 +191,14 @@ class Wrapper(Algorithm):
     def __init__(self, base: Algorithm) -> None:
         self.base = base
         self.requirements = base.requirements
+        self.mixes_copy = base.mixes_copy
+        self.corrects_momentum = base.corrects_momentum
+        self.averages_globally = base.averages_globally
+
+    @property
+    def needs_gradient(self) -> bool:
+        transforms = type(self).transform_gradient is not Wrapper.transform_gradient
+        return self.capabilities.uses_gradient or transforms or self.base.needs_gradient
 
     def prepare(self, schedule: Schedule) -> Schedule:
         return self.base.prepare(schedule)
@@ -165,6 +215,9 @@ class Wrapper(Algorithm):
     def follow(self, write: Write, state: State) -> None:
         self.base.follow(write, state)
 
+    def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+        return self.base.transform_gradient(x, g, local, mixer, state)
+
 
 def uses_graph(algorithm: Algorithm) -> bool:
     """Return whether an algorithm averages on the graph that it is given."""
@@ -173,8 +226,8 @@ def uses_graph(algorithm: Algorithm) -> bool:
 
 def ignores_graph(algorithm: Algorithm) -> bool:
     """Return whether an algorithm is known to accept a graph without using it."""
-    # A user's subclass or wrapper inherits the capability even if it adds an average with neighbors.
-    return algorithm.capabilities.ignores_graph and is_built_in(algorithm)
+    # A user's subclass or wrapper inherits the attribute even if it adds an average with neighbors.
+    return algorithm.averages_globally and is_built_in(algorithm)
 
 
 def is_built_in(algorithm: Algorithm) -> bool:

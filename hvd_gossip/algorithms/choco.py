@@ -21,7 +21,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.compression import Compressor, compressor as build_compressor
-from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
+from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.utils.option_checks import check_range
 
@@ -80,7 +80,7 @@ class Choco(Algorithm):
         # An infinite parameter, such as a masked logit, would spoil all values that a compressor combines with it.
         differences = [subtract(b, v).masked_fill_(b.isinf(), 0) for b, v in zip(x, state.public, strict=True)]
         seed = local.step_index * len(x)
-        sent, mixed = require_neighborhood(mixer).mix_compressed(differences, self.compressor, seed)
+        sent, mixed = mixer.mix_compressed(differences, self.compressor, seed)
         for b, v, s, q, wq in zip(x, *state, sent, mixed, strict=True):
             v.add_(q)
             s.add_(wq.to(s.dtype))

@@ -132,7 +132,7 @@ def option_conflict(option: str, other: str) -> str:
 
 def streams(algorithm: Algorithm, options: Options) -> bool:
     """Return whether exchanges are fitted to the links."""
-    return options.fit_to_link or algorithm.capabilities.streams
+    return options.fit_to_link or algorithm.streams
 
 
 def can_overlap(algorithm: Algorithm) -> bool:
@@ -143,8 +143,8 @@ def can_overlap(algorithm: Algorithm) -> bool:
 
 def takes_gradient_first(algorithm: Algorithm) -> bool:
     """Return whether a step needs the gradient before the optimizer's update, so that a closure runs only once."""
-    can = algorithm.capabilities
-    return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward or can.delays_average
+    starts_early = algorithm.capabilities.overlaps_backward or algorithm.delays_average
+    return algorithm.asynchronous or algorithm.needs_gradient or starts_early
 
 
 def corrects_if_possible(algorithm: Algorithm) -> bool:
@@ -269,6 +269,10 @@ RULES = (
         conflict("`op`", "which averages parameters", "Use op=Average or algorithm='allreduce'."),
     ),
     Rule(
+        lambda a, o: o.momentum and a.capabilities.has_own_momentum and not hasattr(a, "momentum"),
+        conflict("An optimizer with momentum", "which has a momentum of its own", "Set the optimizer's momentum to 0."),
+    ),
+    Rule(
         lambda a, o: o.momentum and a.capabilities.has_own_momentum,
         conflict(
             "An optimizer with momentum",
@@ -277,12 +281,12 @@ RULES = (
         ),
     ),
     Rule(
-        lambda a, o: o.lacks_momentum and a.capabilities.corrects_momentum and not corrects_if_possible(a),
+        lambda a, o: o.lacks_momentum and a.corrects_momentum and not corrects_if_possible(a),
         "{options.optimizer_name} has no momentum that correct_momentum could correct. Remove that option, or use SGD "
         "or RMSprop with momentum, Adam, AdamW, NAdam or RAdam.",
     ),
     Rule(
-        lambda a, o: o.fit_to_link and a.capabilities.corrects_momentum,
+        lambda a, o: o.fit_to_link and a.corrects_momentum,
         option_conflict("`fit_to_link`", "the option correct_momentum"),
     ),
     Rule(
@@ -298,7 +302,7 @@ RULES = (
         CLOSURE + "so it needs an algorithm that updates before it averages. Use algorithm='dpsgd:order=atc'.",
     ),
     Rule(
-        lambda a, o: o.has_separate_optimizers and a.capabilities.averages_state,
+        lambda a, o: o.has_separate_optimizers and a.averages_state,
         "The state of {options.optimizer_name} cannot be averaged when each simulated replica has its own optimizer, "
         "as is the case with uneven shards and with optimizers that use per-tensor norms. Remove average_state.",
     ),

@@ -53,9 +53,8 @@ class DaSGD(Algorithm):
     """
 
     name = "dasgd"
-    capabilities = Capabilities(
-        averages_later=True, shares_state=True, has_state_per_parameter=True, ignores_graph=True
-    )
+    capabilities = Capabilities(averages_later=True, shares_state=True, has_state_per_parameter=True)
+    averages_globally = True
 
     def __init__(self, period: int = 4, delay: int = 1, xi: float = 0.25) -> None:
         self.period = check_integer("period", period, algorithm=self.name)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.learning_rates import divide_by_rate
-from hvd_gossip.algorithms.requirements import Capabilities, Requirements
+from hvd_gossip.algorithms.requirements import Requirements
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.kernels.updates import subtract
 
@@ -30,7 +30,6 @@ class DecentLaM(Algorithm):
 
     name = "decentlam"
     requirements = Requirements(symmetric=True, doubly_stochastic=True)
-    capabilities = Capabilities(uses_gradient=True)
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         rates = local.learning_rates()

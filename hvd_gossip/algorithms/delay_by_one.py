@@ -42,13 +42,13 @@ class DelayByOne(Algorithm):
     name = "delay_by_one"
     capabilities = Capabilities(
         averages_later=True,
-        delays_average=True,
         allows_compression=False,
         supports_groups=False,
         shares_state=True,
         has_state_per_parameter=True,
-        ignores_graph=True,
     )
+    delays_average = True
+    averages_globally = True
 
     def averaged_steps(self, step_count: int, state: State) -> int:
         return max(0, step_count - 1)

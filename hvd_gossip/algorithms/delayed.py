@@ -16,7 +16,6 @@ the equation is one interpretation of its delay-by-one. `hvd_gossip.algorithms.d
 
 from __future__ import annotations
 
-import dataclasses
 from typing import NamedTuple
 
 from torch import Tensor
@@ -53,12 +52,13 @@ class Delayed(Algorithm):
     """
 
     name = "delayed"
-    capabilities = Capabilities(overlaps_backward=True, mixes_parameters=True, mixes_copy=True, shares_state=True)
+    capabilities = Capabilities(overlaps_backward=True, mixes_parameters=True, shares_state=True)
+    mixes_copy = True
 
     def __init__(self, average: str = "neighbors") -> None:
         spec_string.check_choice("average", average, AVERAGES)
         self.average = average
-        self.capabilities = dataclasses.replace(self.capabilities, ignores_graph=average == "global")
+        self.averages_globally = average == "global"
 
     def init(self, x: Buffers) -> State:
         return State(copies(x))

@@ -81,8 +81,8 @@ class DPSGD(Algorithm):
             mixes_parameters=True,
             averages_every_step=True,
             shares_state=bool(correct_momentum),
-            corrects_momentum=bool(correct_momentum),
         )
+        self.corrects_momentum = bool(correct_momentum)
 
     def prepare(self, schedule: Schedule) -> Schedule:
         """Return the schedule, with a warning if it allows no momentum correction."""
@@ -112,7 +112,7 @@ def corrected_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, state: Corre
     """Update, average, and feed the average back into the momentum once it has arrived."""
     correction = local.correction
     if correction is None:
-        raise ValueError("An algorithm that wraps dpsgd with correct_momentum needs the capability corrects_momentum.")
+        raise ValueError("An algorithm that wraps dpsgd with correct_momentum must set corrects_momentum to True.")
     # The first average removes differences that the momentum has not caused. Later ones act on a whole period.
     share = correction.share / local.period if state.peak_rates else 0.0
     peak_rates = list(state.peak_rates)

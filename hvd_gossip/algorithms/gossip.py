@@ -60,7 +60,7 @@ class Gossip(MeanGradients):
     """
 
     name = "gossip"
-    capabilities = Capabilities(uses_gradient=True, overlaps_forward=True)
+    capabilities = Capabilities(overlaps_forward=True)
 
     def __init__(self, tolerance: float = 0.015, delay: bool | None = None) -> None:
         self.tolerance = check_number("tolerance", tolerance, lambda t: t > 0, "a number above 0", algorithm=self.name)

@@ -54,7 +54,7 @@ class GradientTracking(Algorithm):
 
     name = "gradient_tracking"
     requirements = Requirements(doubly_stochastic=True)
-    capabilities = Capabilities(uses_gradient=True, overlaps_backward=True, mixes_parameters=True)
+    capabilities = Capabilities(overlaps_backward=True, mixes_parameters=True)
 
     def __init__(self, order: str = "awc") -> None:
         spec_string.check_choice("order", order, ORDERS)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.graphs.families.ada import AdaFeedback, AdaSchedule
 from hvd_gossip.graphs.fitted_ada import ADA, SCRIPT_SPEC, Length, is_unfitted
 from hvd_gossip.graphs.registry import build
@@ -84,7 +85,7 @@ class GraphProgress:
         if epoch == self._checked_epoch or not self.is_watching:
             return
         self._check_length()
-        self._check_measurements(epoch)
+        self._check_measurements(used, epoch)
         has_epoch = self.has_own_epochs or self.has_framework or epoch > 0
         if getattr(used, "by", None) == "epoch" and not (has_epoch or is_idle):
             raise ValueError(
@@ -110,15 +111,15 @@ class GraphProgress:
             f"{self._how} before each epoch."
         )
 
-    def _check_measurements(self, epoch: int) -> None:
+    def _check_measurements(self, used: Schedule, epoch: int) -> None:
         graph = self._graph
         # A script cannot pass measurements to a schedule that it has only named.
-        is_named = family_of(graph) == ADA_FEEDBACK
+        is_named = family_of(graph) == ADA_FEEDBACK or (isinstance(graph, str) and needs_feedback(used))
         if is_named or (isinstance(graph, AdaFeedback) and epoch > 0 and len(graph.decisions) == 1):
             raise ValueError(
-                f"graph {getattr(graph, 'name', graph)!r} needs measurements, but gets none. Pass schedule = "
-                "graphs.ada_feedback(n, …) as the graph, and call schedule.decide(epoch, measured) on all ranks before "
-                "each epoch after the first."
+                f"graph {getattr(graph, 'name', graph)!r} needs measurements, but gets none. Pass the schedule "
+                "itself as the graph, such as graphs.ada_feedback(n, …), and call schedule.decide(epoch, measured) on "
+                "all ranks before each epoch after the first."
             )
 
     def check_run(self, used: Schedule, rounds: int | None, epochs: int | None) -> None:

@@ -162,7 +162,7 @@ def choose_method(
     has_momentum = optimizer is not None and optimizer_kinds.has_momentum(optimizer)
     uses_gain = bool(algorithm.uses_gain) and not algorithm.centralized
     can = algorithm.capabilities
-    steps_together = can.averages_every_step or can.streams
+    steps_together = can.averages_every_step or algorithm.streams
     return Method(
         name=name,
         spec=spec,
@@ -172,7 +172,7 @@ def choose_method(
         may_delay=wants_delay and (optimizer is None or can_look_ahead(optimizer)),
         has_feedback=uses_gain and (normalizes or (is_linear and not steps_together)),
         shares_clipping=isinstance(algorithm, Gossip) or (uses_gain and is_linear and steps_together),
-        fills_gradients=can.corrects_momentum and can.averages_every_step and has_momentum,
+        fills_gradients=algorithm.corrects_momentum and can.averages_every_step and has_momentum,
     )
 
 
@@ -234,7 +234,7 @@ def stored_name(algorithm: Algorithm) -> str:
     """Return the name under which a state records its algorithm."""
     if algorithm.name != DPSGD.name or not algorithm.uses_gain:
         return algorithm.name
-    return GOSSIP_ON_GRAPH if algorithm.capabilities.corrects_momentum else UNCORRECTED
+    return GOSSIP_ON_GRAPH if algorithm.corrects_momentum else UNCORRECTED
 
 
 def method_to_continue(request: Request, state: Mapping[str, Any]) -> str | None:

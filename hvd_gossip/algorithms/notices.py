@@ -42,7 +42,7 @@ def describe_method(
             clauses.append(describe_delay(method, optimizer))
     if algorithm.uses_gain:
         clauses.append(describe_gain(method, optimizer))
-    if algorithm.capabilities.corrects_momentum and optimizer_kinds.has_momentum(optimizer):
+    if algorithm.corrects_momentum and optimizer_kinds.has_momentum(optimizer):
         clauses.append("averages correct the momentum")
     return "; ".join(clauses)
 

@@ -81,12 +81,12 @@ class OuterOptimizer(Algorithm):
             raise ValueError(
                 f"algorithm {name!r}: delay must be less than period, but got delay = {delay} and period = {period}."
             )
+        self.averages_globally = self.is_global
         self.capabilities = Capabilities(
             averages_later=self.delay > 0,
             allows_compression=not self.is_global,
             shares_state=True,
             has_state_per_parameter=True,
-            ignores_graph=self.is_global,
         )
 
     def round_of(self, step_index: int) -> int:

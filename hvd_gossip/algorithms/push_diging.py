@@ -43,7 +43,7 @@ class PushDIGing(Algorithm):
     """Stochastic gradient push with gradient tracking."""
 
     name = "push_diging"
-    capabilities = Capabilities(uses_gradient=True, allows_compression=False)
+    capabilities = Capabilities(allows_compression=False)
 
     def __init__(self) -> None:
         self._tracking, self._push_sum = gradient_tracking.GradientTracking(), push_sum.PushSum()

@@ -32,7 +32,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.weights import column_stochastic_schedule
-from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, require_neighborhood
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.accelerator import to_device
 from hvd_gossip.utils.option_checks import check_flag
@@ -108,7 +108,7 @@ class PushSum(Algorithm):
 
     def _push_stale(self, z: Buffers, weight: Tensor, mixer: Mixer, state: State) -> State:
         """Compute `z <- P_ii z + (what was pushed in the last step)`, and w alike."""
-        share = require_neighborhood(mixer).self_weight()
+        share = mixer.self_weight()
         if not isinstance(share, Tensor):
             share = torch.tensor(share, dtype=torch.float64, device="cpu")
         kept = [b * to_device(share.to(b.dtype), b.device) for b in (*z, weight)]

@@ -53,7 +53,7 @@ class QuasiGlobal(Algorithm):
     """
 
     name = "quasi_global"
-    capabilities = Capabilities(uses_gradient=True, has_own_momentum=True, mixes_parameters=True, shares_state=True)
+    capabilities = Capabilities(has_own_momentum=True, mixes_parameters=True, shares_state=True)
 
     def __init__(self, momentum: float = 0.9, nesterov: bool = True, decay: float = 0.9) -> None:
         self.momentum = check_range("momentum", momentum, 0, 1, algorithm=self.name)

@@ -32,29 +32,22 @@ class Capabilities:
     """What an algorithm does, and which options it supports.
 
     Attributes:
-        uses_gradient: it implements `transform_gradient`, so gradients are gathered into flat buffers.
+        uses_gradient: `step` reads `local.gradients`. An algorithm that defines `transform_gradient` need not say so.
         overlaps_backward: the step begins with averages that need no gradient, which `first_averages` lists. They can
             overlap with the forward and backward passes.
         overlaps_forward: `step` ends with `mix_last`, so that average can run until the next forward pass.
         averages_later: `step` calls `mixer.start` or `average_later`, whose averages then run in the background.
-        streams: its exchanges are fitted to the links. This is set by `fit_to_link`.
         allows_compression: what it averages may be rounded to 16 bits.
         allows_local_steps: a step may be replaced by the plain local update, so `periodic_gossip` can wrap it.
         has_own_momentum: it has a momentum of its own, so the local optimizer must not have one.
         supports_groups: it works on the means of groups of replicas.
         mixes_parameters: it passes x itself to the mixer, so `average_state` can wrap it.
-        mixes_copy: it averages the field `newest` of its state instead of x.
-        averages_state: it also averages the state of the local optimizers.
         shares_state: all replicas may continue from the state of one of them, so a single checkpoint is enough.
         has_state_per_parameter: its state consists of numbers, and of buffers like x with independent values. When
             parameters are frozen or added, the others then keep their state.
-        supports_shards: it may run on each shard of a model separately, because it treats all values independently.
+        supports_shards: it may run on each shard of a model separately, because it treats all values independently,
+            apart from `local.norm` and `local.dot`.
         averages_every_step: it exchanges in every step, so with the gain its replicas also share their second moments.
-        ignores_graph: it accepts a graph but never averages on it, because it takes only global averages, or none.
-            This counts only for the classes of this package.
-        delays_average: a step begins by applying the average that the previous step has started, so a closure has to
-            be evaluated before the step.
-        corrects_momentum: it feeds its averages back into the momentum, so the local optimizer must have one.
     """
 
     uses_gradient: bool = False
@@ -65,17 +58,11 @@ class Capabilities:
     has_own_momentum: bool = False
     supports_groups: bool = True
     mixes_parameters: bool = False
-    mixes_copy: bool = False
-    averages_state: bool = False
     averages_later: bool = False
-    streams: bool = False
     shares_state: bool = False
     has_state_per_parameter: bool = False
     supports_shards: bool = True
     averages_every_step: bool = False
-    ignores_graph: bool = False
-    delays_average: bool = False
-    corrects_momentum: bool = False
 
 
 class Pairing(NamedTuple):

@@ -7,8 +7,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
+from torch import Tensor
+
 from hvd_gossip.algorithms.allreduce import MeanGradients
-from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
+from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State, is_built_in
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import Method, stored_name
@@ -21,7 +23,7 @@ from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["ConstantFeedback", "Runner", "prepare_schedule"]
+__all__ = ["ConstantFeedback", "Runner", "prepare_schedule", "take_step"]
 
 
 @dataclass(frozen=True)
@@ -65,11 +67,16 @@ class Runner(ABC):
         self._state = AlgorithmState()
         self._correction = MomentumCorrection()
         self._past_traffic = Traffic()
+        self._flat_gradients: Buffers = ()
 
     @property
     @abstractmethod
     def buffers(self) -> Buffers:
         """The parameters x."""
+
+    @abstractmethod
+    def _gaps(self) -> list[Tensor]:
+        """Return the positions in each buffer that belong to no parameter."""
 
     @abstractmethod
     def learning_rates(self) -> LearningRates:
@@ -117,9 +124,13 @@ class Runner(ABC):
 
     def transform_gradient(self, g: Buffers) -> None:
         """Replace g by the direction that the local optimizer should use."""
+        self._flat_gradients = g
         local = LocalOptimizer(lambda: None, self.step_count, self.learning_rates, self.state_tensors)
+        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards)
         state = self._state
-        state.value = self.algorithm.transform_gradient(self.buffers, g, local, self.algorithm_mixer, state.value)
+        new_state = self.algorithm.transform_gradient(self.buffers, g, local, self.algorithm_mixer, state.value)
+        # The method changes the state's tensors in place, so it is easy to forget to return it.
+        state.value = state.value if new_state is None else new_state
 
     def finish_step(self, update: Callable[[], None], mixer: Mixer | None = None) -> None:
         """Run the algorithm's `step`, which updates and averages.
@@ -129,20 +140,34 @@ class Runner(ABC):
             mixer: replaces the runner's mixer in this step.
         """
         local = self._local_optimizer(self._observed(update) if self.observers else update)
-        if self.algorithm.capabilities.corrects_momentum:
+        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards)
+        if self.algorithm.corrects_momentum:
             self._correction.set_round(self._schedule(), self.algorithm.round_of(self.step_count), self.epoch)
             local = replace(local, correction=self._correction)
         mixer = mixer or self.algorithm_mixer
         if self.gain_loop:
             self.gain_loop.begin_step(local.blocks, self._mixer_of_squares(mixer))
-        state = self.algorithm.step(self.buffers, local, mixer, self._state.value)
-        if state is None and self._state.value is not None:
-            raise ValueError(f"The `step` of algorithm {self.algorithm.name!r} returned None. Return its new state.")
-        self._state.value = state
+        self._state.value = take_step(self.algorithm, self.buffers, local, mixer, self._state.value)
+        if not (is_built_in(self.algorithm) or self.algorithm.capabilities.overlaps_forward):
+            # Noise or a compressor can fill the gaps. Checkpoints lack them, but norms and scales would count them.
+            for buffer, gaps in zip(self.buffers, self._gaps(), strict=True):
+                buffer.index_fill_(-1, gaps, 0)
+        self._flat_gradients = ()
         self.step_count += 1
         if self.gain_loop:
             self.gain_loop.start_squares()
             self.gain_loop.end_step()
+
+    def _find_gradients(self) -> Buffers:
+        if not self.algorithm.needs_gradient:
+            raise ValueError(
+                f"Algorithm {self.algorithm.name!r} reads local.gradients, so it must declare "
+                "capabilities = Capabilities(uses_gradient=True)."
+            )
+        return self._flat_gradients
+
+    def _add_shards(self, values: Tensor) -> None:  # noqa: B027
+        """Sum some values in place over the ranks that hold this replica."""
 
     def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
         """Return the mixer for shared second moments, given that of the algorithm."""
@@ -165,7 +190,7 @@ class Runner(ABC):
             self._past_traffic = self._past_traffic.plus(self.gain_loop.traffic)
             self.gain_loop.traffic = Traffic()
         if feedback:
-            feedback.follow(algorithm.capabilities)
+            feedback.follow(algorithm.capabilities, algorithm.streams)
         self.requested_algorithm = method.algorithm
         self.algorithm = algorithm
         self.gain_loop = feedback
@@ -192,6 +217,14 @@ class Runner(ABC):
         self.step_count = int(state.get("step_count", 0))
         self.epoch = int(state.get("epoch", 0))
         self.reset_state(state.get("algorithm"))
+
+
+def take_step(algorithm: Algorithm, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+    """Return the result of an algorithm's `step`, after checking that it has not lost the state."""
+    new_state = algorithm.step(x, local, mixer, state)
+    if new_state is None and state is not None:
+        raise ValueError(f"The `step` of algorithm {algorithm.name!r} returned None. Return its new state.")
+    return new_state
 
 
 def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: int) -> Schedule:

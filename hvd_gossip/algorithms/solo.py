@@ -21,7 +21,8 @@ class Solo(Algorithm):
     """Apply only the local update."""
 
     name = "solo"
-    capabilities = Capabilities(allows_local_steps=True, mixes_parameters=True, ignores_graph=True)
+    capabilities = Capabilities(allows_local_steps=True, mixes_parameters=True)
+    averages_globally = True
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         local.update()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain, repeat
 from typing import Any
 
 from torch import Tensor
@@ -89,6 +90,8 @@ def unpack_state(template: State, packed: Any, x: Buffers = ()) -> State:
         )
     if isinstance(template, list) and template and len(template) == len(packed):
         return [unpack_state(value, saved, x) for value, saved in zip(template, packed, strict=True)]
-    if isinstance(packed, list) and len(packed) == len(x) and all(isinstance(saved, Tensor) for saved in packed):
-        return [saved.to(buffer.device, copy=True) for saved, buffer in zip(packed, x, strict=True)]
+    if isinstance(packed, list) and x and all(isinstance(saved, Tensor) for saved in packed):
+        # Further tensors follow the first buffer.
+        devices = chain((buffer.device for buffer in x), repeat(x[0].device))
+        return [saved.to(device, copy=True) for saved, device in zip(packed, devices, strict=False)]
     return packed

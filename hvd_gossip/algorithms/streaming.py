@@ -34,7 +34,8 @@ class Streaming(Algorithm):
 
     name = "dpsgd with fit_to_link"
     requirements = Requirements(symmetric=True)
-    capabilities = Capabilities(allows_compression=False, supports_groups=False, streams=True)
+    capabilities = Capabilities(allows_compression=False, supports_groups=False)
+    streams = True
 
     def __init__(self, base: Algorithm) -> None:
         self.base = base

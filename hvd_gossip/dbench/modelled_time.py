@@ -83,10 +83,10 @@ def may_overlap(run: Run) -> bool:
     if run.config["overlap"] or any(record.get("delayed_part") for record in run.records):
         return True
     try:
-        can = algorithm(run.config["algorithm"]).capabilities
+        method = algorithm(run.config["algorithm"])
     except ValueError:
         return False
-    return can.averages_later or (can.mixes_copy and can.mixes_parameters)
+    return method.capabilities.averages_later or (method.mixes_copy and method.capabilities.mixes_parameters)
 
 
 def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:

@@ -21,8 +21,9 @@ from hvd_gossip.algorithms.base import uses_graph
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
+from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, INT4
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import setup
@@ -156,7 +157,7 @@ def measure(
     has_four_bits = compression is INT4
     optimizer = config.optimizer
     if optimizer.name == "muon":
-        if method.capabilities.averages_state:
+        if method.averages_state:
             raise ValueError("the size of Muon's state depends on the layers of the model")
         # Muon needs hidden layers. Like plain SGD, it shares no second moments.
         optimizer = OptimizerConfig("sgd", momentum=0.0, clip_norm=optimizer.clip_norm)

@@ -1,5 +1,6 @@
 """Communication graphs and their mixing matrices: pure mathematics, without torch or MPI."""
 
+from hvd_gossip.graphs.adaptive import AdaptiveSchedule
 from hvd_gossip.graphs.analysis.consensus import consensus_rate, rounds_to_consensus, simulate_consensus
 from hvd_gossip.graphs.analysis.cost import gossip_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
@@ -41,6 +42,7 @@ __all__ = [
     "GRAPHS",
     "RULES",
     "AdaFeedback",
+    "AdaptiveSchedule",
     "Cayley",
     "Circulant",
     "Description",

@@ -125,7 +125,7 @@ def schedule(graph: str | Topology | Schedule, n: int, seed: int = 0) -> Schedul
         >>> schedule("exponential", 8)(round=0).row(0).sources.tolist()
         [4, 6, 7]
     """
-    expected = "a name, a Topology or a Schedule"
+    expected = "a name, a Topology, or a schedule with the attributes name, n and period"
     result = as_schedule(build(graph, n, seed) if isinstance(graph, str) else graph, expected)
     if result.n != n:
         raise ValueError(f"graph {result.name!r} is made for {result.n} replicas, but this job has {n} ranks")

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from typing import cast
 
+from hvd_gossip.graphs.adaptive import AdaptiveSchedule, needs_feedback
 from hvd_gossip.graphs.edges import from_networkx
 from hvd_gossip.graphs.families.ada import AdaFeedback
 from hvd_gossip.graphs.families.node_peers import spec_of_nodes
 from hvd_gossip.graphs.registry import schedule
-from hvd_gossip.graphs.schedules import Schedule
+from hvd_gossip.graphs.schedules import FunctionSchedule, Schedule
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.graphs.weights import lazy_schedule
@@ -48,6 +51,8 @@ def resized(
     if isinstance(graph, AdaFeedback):
         # A schedule that is built anew would miss the decisions, both the earlier ones and those to come.
         return graph.resized(n)
+    if needs_feedback(graph):
+        return following(graph, n)
     for candidate, is_lazy in ((c, is_lazy) for c in candidates(graph, survivors) for is_lazy in (False, True)):
         try:
             result = schedule(candidate, n)
@@ -66,6 +71,17 @@ def resized(
             )
         return result
     raise ValueError(f"no graph exists for {n} replicas")
+
+
+def following(graph: AdaptiveSchedule, n: int) -> Schedule:
+    """Return an adaptive schedule for n replicas, which takes over the decisions of the one that gets measurements."""
+    smaller = cast("AdaptiveSchedule", schedule(graph.name, n))
+
+    def graph_of(round: int, epoch: int) -> Topology:
+        smaller.load_state_dict(copy.deepcopy(graph.state_dict()))
+        return smaller(round, epoch)
+
+    return FunctionSchedule(graph.name, n, graph_of)
 
 
 def remaining_groups(survivors: Sequence[int], group_size: int) -> dict[int, int]:

@@ -7,10 +7,11 @@ run continues exactly.
 from __future__ import annotations
 
 import hashlib
+import inspect
 from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, NamedTuple, Protocol, TypeGuard
+from typing import Protocol
 
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas, stable_repr
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
@@ -21,8 +22,6 @@ __all__ = [
     "MAX_SAMPLE_ROUNDS",
     "PROBED_ROUNDS",
     "SAMPLE_ROUNDS",
-    "Decision",
-    "FeedbackSchedule",
     "FunctionSchedule",
     "Schedule",
     "StaticSchedule",
@@ -30,7 +29,6 @@ __all__ = [
     "distinct_topologies",
     "fingerprint",
     "may_follow_epoch",
-    "needs_feedback",
     "sample_rounds",
 ]
 
@@ -62,41 +60,6 @@ class Schedule(Protocol):
     def period(self) -> int | None: ...
 
     def __call__(self, round: int, epoch: int = 0) -> Topology: ...
-
-
-class Decision(NamedTuple):
-    """The number of neighbors from some epoch on.
-
-    Attributes:
-        epoch: the first epoch that the decision is for.
-        k: the number of neighbors before rounding to that of a lattice.
-        measured: the value that the decision follows from; NaN for the first one.
-        reason: the reason in words.
-    """
-
-    epoch: int
-    k: int
-    measured: float
-    reason: str
-
-
-class FeedbackSchedule(Schedule, Protocol):
-    """A schedule that chooses the graph of each epoch from a measurement, and whose decisions go into checkpoints.
-
-    Attributes:
-        measure: what `decide` needs after each epoch: "consensus_distance", or the name of a measure of dispersion.
-    """
-
-    measure: str
-
-    def decide(self, epoch: int, measured: float) -> Decision: ...
-    def state_dict(self) -> Any: ...
-    def load_state_dict(self, state: Any) -> None: ...
-
-
-def needs_feedback(schedule: Schedule) -> TypeGuard[FeedbackSchedule]:
-    """Return whether a schedule asks for a measurement after each epoch, so that its graphs are not known before."""
-    return all(hasattr(schedule, member) for member in ("measure", "decide", "state_dict", "load_state_dict"))
 
 
 def may_follow_epoch(schedule: Schedule) -> bool:
@@ -227,6 +190,11 @@ def as_schedule(graph: Topology | Schedule, expected: str = "a Topology or a Sch
     if isinstance(graph, Topology):
         return StaticSchedule(graph)
     if callable(graph) and all(hasattr(graph, attribute) for attribute in ("name", "n", "period")):
+        try:
+            inspect.signature(graph).bind(0)
+            inspect.signature(graph).bind(0, 0)
+        except TypeError:
+            raise ValueError(f"graph {graph.name!r} must be callable as schedule(round, epoch=0).") from None
         return graph
     raise ValueError(f"got graph = {stable_repr(graph)}: expected {expected}")
 

@@ -24,7 +24,8 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs import stationary
-from hvd_gossip.graphs.schedules import FunctionSchedule, Schedule, StaticSchedule, needs_feedback
+from hvd_gossip.graphs.adaptive import needs_feedback
+from hvd_gossip.graphs.schedules import FunctionSchedule, Schedule, StaticSchedule
 from hvd_gossip.graphs.topologies.base import Row, Topology, check_topology, edges_of, matrix_from_edges, self_weight_of
 from hvd_gossip.graphs.topologies.cayley import Cayley
 from hvd_gossip.graphs.topologies.matrix import MatrixTopology, metropolis_weights

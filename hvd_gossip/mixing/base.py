@@ -25,17 +25,18 @@ __all__ = [
     "DelegatingMixer",
     "IdentityMixer",
     "Mixer",
-    "NeighborhoodMixer",
     "assign",
     "average_later",
+    "check_exact",
+    "check_messages",
     "copies",
     "copy_to",
     "finish_later",
+    "lacks_neighbors",
     "mean_scalar",
     "mix_last",
     "overlaps",
     "require_asynchronous",
-    "require_neighborhood",
 ]
 
 
@@ -77,6 +78,9 @@ class Mixer(Protocol):
     `mix` and `allreduce_mean` always block. To average in the background, call `start`. Sums are taken in float32 or
     better and rounded once.
 
+    The methods for single neighbors have a dimension of *slots* before the last one, as many as the largest degree of
+    the round's graph. A replica's neighbors take its first slots, in the order of their ranks.
+
     Attributes:
         size: the number of replicas.
         traffic: what this rank has sent so far.
@@ -93,6 +97,35 @@ class Mixer(Protocol):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace each buffer by its mean over all replicas, in place, regardless of the graph."""
+
+    def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
+        """Return C(x) and `W(t) C(x)`, the latter in float32 or better. Only the bytes of C(x) are sent.
+
+        `seed` must be the same on all ranks, and should differ between steps.
+        """
+        raise lacks_neighbors(self)
+
+    def neighbor_allgather(self, buffers: Buffers) -> list[Tensor]:
+        """Send each buffer to the neighbors, and return theirs as `[…, slots, length]`.
+
+        Slots without a neighbor hold the replica's own buffer.
+        """
+        raise lacks_neighbors(self)
+
+    def neighbor_alltoall(self, messages: Buffers) -> list[Tensor]:
+        """Send each slot of `[…, slots, length]` to its neighbor, and return what the neighbors have sent.
+
+        Messages may have any dtype and length. Slots without a neighbor are not sent, and return zeros.
+        """
+        raise lacks_neighbors(self)
+
+    def neighbor_weights(self) -> Tensor:
+        """Return `W[i, j](t)` as `[…, slots, 1]`, in float64 on the CPU. Slots without a neighbor have weight 0."""
+        raise lacks_neighbors(self)
+
+    def self_weight(self) -> float | Tensor:
+        """Return `W[i, i](t)`: one number, or a column of them in the simulator."""
+        raise lacks_neighbors(self)
 
     def can_overlap(self, average: Average) -> bool:
         """Return whether `start` would run this average in the background."""
@@ -131,16 +164,6 @@ class Compressor(Protocol):
     def decode(self, payload: Tensor, out: Tensor, seed: int) -> Tensor: ...
 
 
-class NeighborhoodMixer(Mixer, Protocol):
-    """A mixer between single replicas, each of which has a row of W."""
-
-    def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
-        """Return C(x) and W(t) C(x); only C(x) is sent. `seed` is the same on all ranks and differs between rounds."""
-
-    def self_weight(self) -> float | Tensor:
-        """Return `W[i, i](t)`: one number, or a column of them in the simulator."""
-
-
 class AsynchronousMixer(Mixer, Protocol):
     """A mixer whose exchanges go on at any time, while the replicas compute."""
 
@@ -159,18 +182,26 @@ def require_asynchronous(mixer: Mixer) -> AsynchronousMixer:
     return cast("AsynchronousMixer", mixer)
 
 
-def require_neighborhood(mixer: Mixer) -> NeighborhoodMixer:
-    """Return the mixer if it works between single replicas.
+def lacks_neighbors(mixer: object) -> ValueError:
+    """Return the error of a mixer that averages over groups or over all replicas, and is asked for single ones."""
+    return ValueError(
+        f"This algorithm needs the neighbors of single replicas, but got {type(mixer).__name__}. Use a graph without "
+        "group_size."
+    )
 
-    Raises:
-        ValueError: it averages over groups or over all replicas.
-    """
-    if not (hasattr(mixer, "mix_compressed") and hasattr(mixer, "self_weight")):
-        raise ValueError(
-            f"This algorithm needs neighbors of single replicas, but got {type(mixer).__name__}. Use a graph without "
-            "group_size."
-        )
-    return cast("NeighborhoodMixer", mixer)
+
+def check_exact(compression: torch.dtype | None) -> None:
+    """Raise a ValueError if a mixer is asked to round messages whose format the algorithm has chosen."""
+    if compression is not None:
+        raise ValueError("This algorithm chooses the format of its own messages. Remove `compression`.")
+
+
+def check_messages(messages: Buffers, shape: tuple[int, ...]) -> None:
+    """Raise a ValueError unless the dimensions of some messages, apart from the last one, are these."""
+    for message in messages:
+        if message.shape[:-1] != shape or not message.ndim:
+            expected = ", ".join([*map(str, shape), "length"])
+            raise ValueError(f"Expected messages of shape [{expected}], but got {list(message.shape)}.")
 
 
 def average_now(mixer: Mixer, average: Average) -> None:
@@ -255,10 +286,19 @@ class DelegatingMixer(Mixer):
         return self._mixer.start_packed(packed, in_background)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
-        return require_neighborhood(self._mixer).mix_compressed(buffers, compressor, seed)
+        return self._mixer.mix_compressed(buffers, compressor, seed)
+
+    def neighbor_allgather(self, buffers: Buffers) -> list[Tensor]:
+        return self._mixer.neighbor_allgather(buffers)
+
+    def neighbor_alltoall(self, messages: Buffers) -> list[Tensor]:
+        return self._mixer.neighbor_alltoall(messages)
+
+    def neighbor_weights(self) -> Tensor:
+        return self._mixer.neighbor_weights()
 
     def self_weight(self) -> float | Tensor:
-        return require_neighborhood(self._mixer).self_weight()
+        return self._mixer.self_weight()
 
 
 class IdentityMixer(Mixer):

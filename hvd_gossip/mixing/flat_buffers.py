@@ -186,7 +186,7 @@ class FlatParameters(Claim):
 
     def gaps(self) -> list[Tensor]:
         """Return the positions in each buffer that belong to no parameter."""
-        return self._layout.gaps()
+        return self._layout.gaps
 
     def slots_of(self, tensors: Iterable[Tensor]) -> list[Slot]:
         """Return the slots of the parameters that have the memory of these tensors."""

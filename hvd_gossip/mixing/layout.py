@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from functools import cached_property
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -87,8 +88,9 @@ class Layout:
         sizes = zip(self.kinds, self.lengths, self.tails, strict=True)
         return [torch.zeros(length + tail, dtype=dtype, device=device) for (dtype, device), length, tail in sizes]
 
+    @cached_property
     def gaps(self) -> list[Tensor]:
-        """Return the positions in each buffer that belong to no tensor."""
+        """The positions in each buffer that belong to no tensor."""
         gaps = []
         for members, (_, device), length in zip(self.members, self.kinds, self.lengths, strict=True):
             spans = sorted({(self.slots[index].offset, self.slots[index].end) for index in members})

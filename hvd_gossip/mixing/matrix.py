@@ -5,8 +5,9 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
+from typing import NamedTuple
 
 import numpy as np
 import scipy.sparse as sp
@@ -17,7 +18,7 @@ from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.cliques import Nodes
 from hvd_gossip.graphs.topologies.derived import GroupMeans
-from hvd_gossip.mixing.base import Buffers, Compressor, Mixer
+from hvd_gossip.mixing.base import Buffers, Compressor, Mixer, check_exact, check_messages
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
@@ -35,6 +36,31 @@ PIECE_BYTES = 1 << 22
 """Columns of so many bytes are mixed at a time: they stay in the cache, and mixing needs no second `[n, d]`."""
 type Matrix = sp.csr_array | Tensor
 """W for one device and dtype."""
+
+
+class Edges(NamedTuple):
+    """The edges of a graph, with the slot that each one has at its receiver and at its sender."""
+
+    slots: int
+    receivers: np.ndarray
+    senders: np.ndarray
+    weights: np.ndarray
+    in_slots: np.ndarray
+    out_slots: np.ndarray
+
+
+@lru_cache(maxsize=32)
+def edges_by_slot(topology: Topology) -> Edges:
+    """Return the edges of a graph. Each replica numbers its neighbors in ascending order."""
+    coordinates = topology.coordinates()
+    receivers, senders, weights = (values[coordinates[0] != coordinates[1]] for values in coordinates)
+
+    def slots_at(own: np.ndarray, other: np.ndarray) -> np.ndarray:
+        order = np.lexsort((other, own))
+        return np.argsort(order) - np.searchsorted(own[order], own)
+
+    in_slots = slots_at(receivers, senders)
+    return Edges(topology.degree, receivers, senders, weights, in_slots, slots_at(senders, receivers))
 
 
 class MatrixMixer(Mixer):
@@ -118,6 +144,7 @@ class MatrixMixer(Mixer):
         return Work(packed.vectors, means)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
+        check_exact(self.compression)
         with self.traffic.timed():
             decoded, sizes = [], []
             for index, buffer in enumerate(buffers):
@@ -130,6 +157,38 @@ class MatrixMixer(Mixer):
             mixed = [self._product(sent.to(accumulation_dtype(sent.dtype))) for sent in decoded]
         self._count(sizes)
         return decoded, mixed
+
+    def neighbor_allgather(self, buffers: Buffers) -> list[Tensor]:
+        check_messages(buffers, (self.size,))
+        edges = self._edges()
+        received = [buffer[:, None].repeat(1, edges.slots, 1) for buffer in buffers]
+        for rows, buffer in zip(received, buffers, strict=True):
+            rows[edges.receivers, edges.in_slots] = buffer[edges.senders]
+        self._count_slots(buffers)
+        return received
+
+    def neighbor_alltoall(self, messages: Buffers) -> list[Tensor]:
+        edges = self._edges()
+        check_messages(messages, (self.size, edges.slots))
+        received = list(map(torch.zeros_like, messages))
+        for rows, message in zip(received, messages, strict=True):
+            rows[edges.receivers, edges.in_slots] = message[edges.senders, edges.out_slots]
+        self._count_slots(messages)
+        return received
+
+    def neighbor_weights(self) -> Tensor:
+        edges = self._edges()
+        weights = np.zeros((self.size, edges.slots, 1))
+        weights[edges.receivers, edges.in_slots, 0] = edges.weights
+        return torch.from_numpy(weights)
+
+    def _edges(self) -> Edges:
+        assert self._topology is not None
+        return edges_by_slot(self._topology)
+
+    def _count_slots(self, messages: Buffers) -> None:
+        check_exact(self.compression)
+        self._count([message.shape[-1] * message.itemsize for message in messages])
 
     def self_weight(self) -> Tensor:
         assert self._topology is not None

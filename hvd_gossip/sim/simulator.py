@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
-from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer, uses_graph
+from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer, is_built_in, uses_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.feedback import clipping
 from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
@@ -35,6 +36,7 @@ from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.gossip import SimulatedGossip
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
+from hvd_gossip.sim.independence import check_independence
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
 from hvd_gossip.sim.stack import Stack, mean, recurrent_module
 from hvd_gossip.utils import spec_string
@@ -133,7 +135,7 @@ class Simulator(Runner):
         self._four_bits = self.mixer if isinstance(self.mixer, FourBitMixer) else None
         self.mixer.traffic.time_on(self.buffers)
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
-        shared = method.capabilities.averages_state
+        shared = method.averages_state
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)
         self.optimizer = self.optimizers.lead
         options = options._replace(
@@ -146,6 +148,11 @@ class Simulator(Runner):
         check_options(method, options)
         if not method.centralized:
             check_drift(method, self._schedule(), options.momentum)
+        if n > 1 and not (is_built_in(method) or method.asynchronous):
+            with warnings.catch_warnings(action="ignore"):
+                # The first mixer has warned about the graph.
+                trial_mixer = build_mixer(method, graph, compression, equal_groups(n, group_size))
+            check_independence(method, trial_mixer, self.buffers)
         self._has_stepped = False
         self._gossip: SimulatedGossip | None = None
         self._open_method()
@@ -216,6 +223,9 @@ class Simulator(Runner):
     def buffers(self) -> Buffers:
         return self.stack.buffers
 
+    def _gaps(self) -> list[Tensor]:
+        return self.stack.layout.gaps
+
     def learning_rates(self) -> LearningRates:
         return self.optimizers.learning_rates()
 
@@ -258,7 +268,7 @@ class Simulator(Runner):
     def _step_of_algorithm(self, loss: Tensor) -> None:
         if not self.algorithm.centralized:
             self.clip_gradients()
-        if self.algorithm.capabilities.uses_gradient:
+        if self.algorithm.needs_gradient:
             self.transform_gradient(self.gradients.values)
             self._mark_present()
         if self.algorithm.centralized:

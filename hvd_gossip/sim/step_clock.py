@@ -339,12 +339,23 @@ class ClockedMixer(DelegatingMixer):
         self._clock.allreduce(sum(self._timed_length(x) * x.dtype.to_real().itemsize for x in buffers))
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
-        """As `NeighborhoodMixer`."""
         result = super().mix_compressed(buffers, compressor, seed)
-        nbytes = sum(compressor.nbytes(math.ceil(self._scale * x[0].numel()), x.dtype) for x in buffers)
+        self._send_payloads(sum(compressor.nbytes(math.ceil(self._scale * x[0].numel()), x.dtype) for x in buffers))
+        return result
+
+    def neighbor_allgather(self, buffers: Buffers) -> list[Tensor]:
+        received = super().neighbor_allgather(buffers)
+        self._send_payloads(sum(map(self._timed_bytes, buffers)))
+        return received
+
+    def neighbor_alltoall(self, messages: Buffers) -> list[Tensor]:
+        received = super().neighbor_alltoall(messages)
+        self._send_payloads(sum(self._timed_bytes(message[0]) for message in messages if message.numel()))
+        return received
+
+    def _send_payloads(self, nbytes: int) -> None:
         assert isinstance(self._mixer, MatrixMixer)
         self._clock.send_payloads(self._graph_of(self._mixer.schedule), nbytes)
-        return result
 
     def _timed_bytes(self, x: Tensor) -> int:
         """Return the size of a message. The first 4-bit mean, which ranks send in bfloat16, is timed as the others."""

@@ -209,7 +209,7 @@ def DistributedOptimizer(
             "algorithm": algorithm if isinstance(algorithm, str) else named.name,
             "whether a graph was named": request.has_graph,
             "the algorithm's gain": bool(named.uses_gain),
-            "the algorithm's momentum correction": named.capabilities.corrects_momentum,
+            "the algorithm's momentum correction": named.corrects_momentum,
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
             "whether compression is 'auto'": is_auto(compression) and isinstance(named, MeanGradients),

@@ -1,21 +1,35 @@
-"""Ada over the length of a run: what `--graph ada` means without options, and a schedule that does not adapt."""
+"""Graphs that change during a run: what `--graph ada` means without options, and the decisions of adaptive ones."""
 
 from __future__ import annotations
 
+import copy
 import re
 import warnings
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
-from hvd_gossip.graphs import Schedule
+from hvd_gossip.algorithms.requirements import check_schedule
+from hvd_gossip.graphs import AdaptiveSchedule, Schedule, StaticSchedule
+from hvd_gossip.graphs.adaptive import check_adaptive, in_epoch, measured_in
 from hvd_gossip.graphs.fitted_ada import ADA, dense_start, fitted_ada, length_of
+from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.migrations.runs import UNFITTED_ADA
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records import run_folder
 
-__all__ = ["ADA", "AdaRule", "choose_rule", "fit_to_length", "stored_rule", "warn_if_constant"]
+__all__ = [
+    "ADA",
+    "AdaRule",
+    "check_own_schedule",
+    "choose_rule",
+    "decide",
+    "fit_to_length",
+    "stored_rule",
+    "warn_if_constant",
+]
 
 FITTED = re.compile(r"ada:(?:k0=(\d+),)?(?:by=round,)?over=\d+")
 """The spec strings that `fit_to_length` returns."""
@@ -77,3 +91,39 @@ def warn_if_constant(config: TrainConfig, method: Algorithm, graph: Schedule, st
         advice = "Ada needs at least 4 replicas" if graph.n < 4 else "Use ada without options in a new run"
         text = f"graph {config.graph!r} never changes in this run, so each replica keeps {degree} neighbors. {advice}."
         warnings.warn(text, stacklevel=2)
+
+
+def check_own_schedule(config: TrainConfig, method: Algorithm, graph: AdaptiveSchedule) -> None:
+    """Raise a ValueError if a user's adaptive schedule is wrong, or does not fit the run."""
+    topologies = check_adaptive(graph)
+    if not method.requirements.static:
+        for topology in topologies:
+            check_schedule(method.name, method.requirements, StaticSchedule(topology))
+    may_shrink = config.failures or config.on_failure != "abort"
+    if may_shrink and graph.name.partition(":")[0] != config.graph.partition(":")[0]:
+        raise ValueError(
+            f"graph {config.graph!r} is built again by its name after a failure, but calls itself {graph.name!r}. "
+            "Set its name to its spec string."
+        )
+
+
+def decide(
+    graph: AdaptiveSchedule, method: Algorithm, record: dict[str, Any], step: int, group: ProcessGroup
+) -> dict[str, Any]:
+    """Let a schedule choose the graphs after an epoch, alike on all processes, and return entries for its record.
+
+    Raises:
+        ValueError: on every process, if the algorithm cannot use these graphs, or the processes choose different ones.
+    """
+    measured = group.bcast(measured_in(graph, record | record.get("dispersion", {})))
+    chosen = in_epoch(graph, record["epoch"], method.round_of(step))
+
+    def choose() -> object:
+        reason = graph.decide(record["epoch"], copy.copy(measured))
+        check_schedule(method.name, method.requirements, chosen)
+        return reason
+
+    reason = group.run_collectively(choose)
+    if len(set(group.allgather(fingerprint(chosen)))) > 1:
+        raise ValueError(f"graph {graph.name!r} has chosen different graphs on different ranks. Seed its choices.")
+    return {"next_neighbors": chosen(0).degree, "measured": measured, "reason": "" if reason is None else str(reason)}

@@ -12,9 +12,9 @@ from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import check_transport
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.graphs.analysis import placement
 from hvd_gossip.graphs.registry import AUTO, DENSE
-from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.tasks import LOADED_ONCE, Task
 from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.train import adaptive_graph, config as configuration, extension, setup

@@ -10,12 +10,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
 
-from hvd_gossip.graphs.schedules import needs_feedback
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.membership import link
-from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.migrations.runs import Conventions
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.train import config as configuration, norms, recipe
+from hvd_gossip.train import adaptive_graph, config as configuration, norms, recipe
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.optimizer_layout import settings_of
 from hvd_gossip.train.config import parse_failures, warn_of_late_failures
@@ -72,6 +71,7 @@ class Trainer:
         settings = settings_of(backend.optimizer) if config.optimizer.name == OWN else {}
         scheduler = self.group.run_collectively(lambda: self._build_scheduler(factor, parts.conventions))
         self.state = TrainState(backend, scheduler, parts.schedule, settings)
+        self._algorithm = parts.algorithm
         self._divergence = DivergenceCheck(parts, backend, scheduler.rate_of)
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
         if config.checkpoint_every is None:
@@ -306,15 +306,13 @@ class Trainer:
 
     def _choose_graph(self, record: dict[str, Any]) -> dict[str, Any]:
         """Let a schedule that follows measurements choose the next graph, alike on all processes; return entries."""
-        schedule, measured = self.state.schedule, record["consensus_distance"]
+        schedule = self.state.schedule
         if not needs_feedback(schedule):
             return {}
-        if schedule.measure in MEASURES:
-            measured = self.group.bcast(record.get("dispersion", {}).get(schedule.measure))
-        decision = schedule.decide(record["epoch"], measured)
+        entries = adaptive_graph.decide(schedule, self._algorithm, record, self.backend.stepper.step_count, self.group)
         if self.config.lr.scaling in ("effective", "neighbors"):
             self.state.lr_scheduler.advance(self.backend.position)
-        return {"next_neighbors": decision.k, "measured": measured, "reason": decision.reason}
+        return entries
 
     def _interrupt(self, epoch: int, request: Request) -> None:
         """Save a checkpoint within the epoch, and end the run where a signal asks for it, or where it has diverged."""

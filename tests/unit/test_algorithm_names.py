@@ -50,6 +50,5 @@ def test_an_algorithm_is_an_instance_and_returns_its_state():
         def step(self, x, local, mixer, state):
             super().step(x, local, mixer, state)
 
-    sim = Simulator(torch.nn.Linear(2, 2), 4, lambda p: torch.optim.SGD(p, lr=0.1), graph="ring", algorithm=Forgetful())
     with pytest.raises(ValueError, match="returned None. Return its new state"):
-        sim.step((torch.ones(4, 1, 2), torch.zeros(4, 1, dtype=torch.int64)))
+        Simulator(torch.nn.Linear(2, 2), 4, lambda p: torch.optim.SGD(p, lr=0.1), graph="ring", algorithm=Forgetful())

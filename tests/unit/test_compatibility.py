@@ -160,6 +160,6 @@ def test_the_manual_shows_every_refusal():
     methods = tables.methods().values()
     errors = [rule for rule in RULES if rule.effect is Effect.ERROR]
     unseen = [rule for rule in errors if not any(rule.applies(a, options) for options in shown for a in methods)]
-    # One rule rejects a value, which needs no second option.
-    assert [rule.message.partition(",")[0] for rule in unseen] == ["`compression` must be none"]
+    # One rule rejects a value, which needs no second option, and one concerns only the algorithms of users.
+    assert [rule.message[:26] for rule in unseen] == ["`compression` must be none", "An optimizer with momentum"]
     assert ["``on_failure``", "``process_set``", "all"] in tables.conflicts()

@@ -69,9 +69,9 @@ def test_a_user_schedule_is_returned_unchanged() -> None:
         ("ring:k=4", "unknown option 'k' of graph 'ring': expected one of directed, weights"),
         ("ring:n=8", "unknown option 'n' of graph 'ring': expected one of directed, weights"),
         ("ring:k", "got 'k' in 'ring:k': expected option=value"),
-        (7, "got graph = 7: expected a name, a Topology or a Schedule"),
-        (None, "got graph = None: expected a name, a Topology or a Schedule"),
-        (ring, "expected a name, a Topology or a Schedule"),
+        (7, "got graph = 7: expected a name, a Topology, or a schedule"),
+        (None, "got graph = None: expected a name, a Topology, or a schedule"),
+        (ring, "expected a name, a Topology, or a schedule"),
     ],
 )
 def test_invalid_graphs_are_refused(graph: Any, message: str) -> None:
@@ -101,7 +101,7 @@ def test_a_function_without_a_name_is_refused(n: int) -> None:
         return ring(4)
 
     unnamed.n = 4  # type: ignore[attr-defined]
-    with pytest.raises(ValueError, match=r"made for 4 replicas|expected a name, a Topology or a Schedule"):
+    with pytest.raises(ValueError, match=r"made for 4 replicas|expected a name, a Topology, or a schedule"):
         graphs.schedule(unnamed, n)  # type: ignore[arg-type]
 
 

@@ -119,10 +119,10 @@ class Feedback:
         self._lists: dict[int, dict[str, TensorList]] = defaultdict(dict)
         self._stepping: tuple[Trained, Mask] | None = None
 
-    def follow(self, capabilities: Capabilities) -> None:
+    def follow(self, capabilities: Capabilities, streams: bool) -> None:
         """Serve an algorithm from the next step on. The gains of an earlier one remain valid."""
         self.is_coupled = capabilities.averages_every_step
-        self.caps_gain = self.is_coupled or capabilities.streams
+        self.caps_gain = self.is_coupled or streams
         # An average that begins a step would have to wait for the squares, or they for it.
         self._may_delay_squares = not capabilities.overlaps_backward
 

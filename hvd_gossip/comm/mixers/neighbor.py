@@ -23,19 +23,20 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import BatchBackend, exchange_now, mean_by, mean_steps
+from hvd_gossip.comm.transport.batches import BatchBackend, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.groups import GroupTransport
-from hvd_gossip.comm.transport.messages import NeighborAverage, compressed_average
+from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.comm.transport.routes import Routes, direct_transport
+from hvd_gossip.comm.transport.slots import SlotExchange, compressed_average
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, is_sliced
-from hvd_gossip.mixing.base import Average, Buffers, Compressor, copy_to
+from hvd_gossip.mixing.base import Average, Buffers, Compressor, check_exact, check_messages, copy_to, lacks_neighbors
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean
@@ -172,6 +173,7 @@ class NeighborMixer(RankMixer):
         self._pooled = self._pool()
         direct = direct_transport(self.graphs, self._average, group)
         self._vectors = Channel(direct, Routes(self.graphs, self._average, group))
+        self._slots = SlotExchange(self.graphs, group, self._chunk_bytes)
         self._packed.use(group, self._chunk_bytes, self.choice.is_direct)
 
     def bind(self, parameters: FlatParameters) -> None:
@@ -291,10 +293,6 @@ class NeighborMixer(RankMixer):
             result_of(self._connecting)
             self._connecting = None
 
-    def self_weight(self) -> float:
-        """Return `W[i, i](t)`."""
-        return self._row.self_weight
-
     # Blocking averages
 
     def mix(self, buffers: Buffers) -> None:
@@ -334,26 +332,57 @@ class NeighborMixer(RankMixer):
         work.then(lambda _: self._count_packed(packed))
         return work
 
-    @profiled("exchange")
+    # Single neighbors
+
+    def self_weight(self) -> float:
+        return self._row.self_weight
+
+    def neighbor_weights(self) -> Tensor:
+        if self._groups:
+            raise lacks_neighbors(self)
+        # A rank that steps alone after a failure has not begun a round.
+        topology = self._topology or self.schedule(0)
+        weights = self._row_of(topology).source_weights
+        return torch.from_numpy(np.pad(weights, (0, topology.degree - len(weights))))[:, None]
+
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
-        """Return C(x) and W(t) C(x); only C(x) is sent."""
+        payloads = [compressor.encode(x.cpu(), seed + index) for index, x in enumerate(buffers)]
+        own = []
+        averages = []
+        for index, (x, rows) in enumerate(zip(buffers, self.neighbor_allgather(payloads), strict=True)):
+            decoded, average = compressed_average(self._row, x, payloads[index], rows, compressor, seed + index)
+            own.append(decoded.to(x.device))
+            averages.append(average.to(x.device))
+        return own, averages
+
+    def neighbor_allgather(self, buffers: Buffers) -> list[Tensor]:
+        check_messages(buffers, ())
+        received = self._exchange_slots(buffers)
+        for buffer, rows in zip(buffers, received, strict=True):
+            rows[len(self._row.sources) :] = buffer
+        return received
+
+    def neighbor_alltoall(self, messages: Buffers) -> list[Tensor]:
         assert self._topology is not None
+        check_messages(messages, (self._topology.degree,))
+        return self._exchange_slots(messages)
+
+    @profiled("exchange")
+    def _exchange_slots(self, messages: Buffers) -> list[Tensor]:
+        """Send vectors to all neighbors, or the rows of matrices to one each."""
+        assert self._topology is not None
+        if self._groups:
+            raise lacks_neighbors(self)
+        check_exact(self._compression)
         self.world.check_in_use()
+        self._wait_until_free(self._vectors.current)
         with self.traffic.timed(), self._waiting_for:
             self.wait_for_graph()
-            row = self._row
-            key = self._topology.short_fingerprint
-            if group := self.choice.group:
-                exchange: Callable[[Tensor], list[Tensor]] = partial(exchange_now, group, row, key)
-            else:
-                exchange = partial(self._average.receive, self.graphs[self._topology])
-            results = [compressed_average(exchange, row, b.cpu(), compressor, seed + i) for i, b in enumerate(buffers)]
-        sizes = [size for size, _, _ in results]
+            received = [self._slots.exchange(self._topology, self._row, message) for message in messages]
+        sizes = [message.shape[-1] * message.itemsize for message in messages]
         pieces = sum(-(-size // self._chunk_bytes) for size in sizes)
-        self._count_edges(sum(sizes), len(row.destinations) * pieces)
-        own = [decoded.to(b.device) for (_, decoded, _), b in zip(results, buffers, strict=True)]
-        averages = [average.to(b.device) for (_, _, average), b in zip(results, buffers, strict=True)]
-        return own, averages
+        self._count_edges(sum(sizes), len(self._row.destinations) * pieces)
+        return received
 
     # Background averages
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from hvd_gossip.comm.mixers.base import RankMixer
@@ -82,6 +83,17 @@ class SurvivingMixer(DelegatingMixer, RankMixer):
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         results = self.exchange(super().mix_compressed, buffers, compressor, seed)
         return results or IdentityMixer(self.size, self.traffic).mix_compressed(buffers, compressor, seed)
+
+    def neighbor_allgather(self, buffers: Buffers) -> list[Tensor]:
+        # As with W = I, each neighbor seems to have this rank's own values.
+        received = self.exchange(super().neighbor_allgather, buffers)
+        return received or [buffer.repeat(len(self.neighbor_weights()), 1) for buffer in buffers]
+
+    def neighbor_alltoall(self, messages: Buffers) -> list[Tensor]:
+        return self.exchange(super().neighbor_alltoall, messages) or list(map(torch.zeros_like, messages))
+
+    def neighbor_weights(self) -> Tensor:
+        return super().neighbor_weights() * (not self.is_alone)
 
     def self_weight(self) -> float | Tensor:
         return 1.0 if self.is_alone else super().self_weight()

@@ -24,14 +24,13 @@ from hvd_gossip.comm.transport.base import Steps
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.script_group import ScriptGroup
 from hvd_gossip.comm.transport.torch_group import Messages, TorchGroup
-from hvd_gossip.graphs import Row
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import allgather_vector, reduce_scatter_vector
 
-__all__ = ["BatchBackend", "Enqueued", "exchange_now", "finish", "mean_by", "mean_steps"]
+__all__ = ["BatchBackend", "Enqueued", "finish", "mean_by", "mean_steps"]
 
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""
@@ -213,11 +212,6 @@ def start_exchange(
         return [part.to(vector.device) for _, part in received]
 
     return arrived
-
-
-def exchange_now(group: TorchGroup, row: Row, key: int, vector: Tensor) -> list[Tensor]:
-    """Send a vector to the out-neighbors of a row, and return the vectors of its in-neighbors."""
-    return start_exchange(group, row.sources.tolist(), row.destinations.tolist(), key, vector)()
 
 
 def mean_steps(group: TorchGroup, x: Buffers, out: Buffers, compression: torch.dtype | None = None) -> Steps:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import numpy as np
 import torch
@@ -19,11 +19,11 @@ from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.mixing.base import Buffers, Compressor
-from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
 
-__all__ = ["MessageTransport", "NeighborAverage", "compressed_average"]
+__all__ = ["MessageTransport", "NeighborAverage"]
 
 MAX_RECEIVED_BYTES = 512 << 20
 """For one chunk from each neighbor. Ada begins with 110 neighbors on 1,008 ranks, whose chunks would fill a GPU."""
@@ -170,34 +170,3 @@ class NeighborAverage:
             chunks = split(values, self.chunk_bytes // dtype.itemsize)
             for number, parts in enumerate(self._backend.stream(graph, chunks, dtype)):
                 weighted.compute(chunks[number], chunks[number], parts)
-
-    def receive(self, graph: Neighbors, payload: Tensor) -> list[Tensor]:
-        """Send bytes in main memory to the out-neighbors, and return those of every in-neighbor."""
-        chunks = split(payload, self.chunk_bytes)
-        payloads = list(torch.empty(graph.degrees[0], len(payload), dtype=torch.uint8, device="cpu"))
-        for index, received in enumerate(self._backend.stream(graph, chunks, torch.uint8)):
-            for whole, part in zip(payloads, received, strict=True):
-                whole[index * self.chunk_bytes :][: len(part)] = part
-        return payloads
-
-
-def compressed_average(
-    exchange: Callable[[Tensor], list[Tensor]], row: Row, x: Tensor, compressor: Compressor, seed: int
-) -> tuple[int, Tensor, Tensor]:
-    """Return the number of bytes of C(x), C(x) itself, and `sum_j W[i, j] C(x_j)` in float32 or better.
-
-    Args:
-        exchange: sends a payload to the neighbors of `row` and returns theirs.
-        row: weights of this rank.
-        x: contiguous vector in main memory; stays as it is.
-        compressor: C.
-        seed: the same on all ranks for this round and vector.
-    """
-    payload = compressor.encode(x, seed)
-    own = compressor.decode(payload, torch.empty_like(x), seed)
-    # A rank averages its own vector as the neighbors decode it: what is left out is left out everywhere.
-    average = own.to(accumulation_dtype(x.dtype)) * row.self_weight
-    decoded = torch.empty_like(x)
-    for weight, received in zip(row.source_weights.tolist(), exchange(payload), strict=True):
-        average.add_(compressor.decode(received, decoded, seed).to(average.dtype), alpha=weight)
-    return len(payload), own, average

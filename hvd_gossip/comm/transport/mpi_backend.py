@@ -184,7 +184,7 @@ class MpiBackend(Backend):
 class ChunkedBackend(MpiBackend):
     """Carries slices of any size in chunks, so that a caller can compute on few large pieces whatever the link.
 
-    All members of a group must find the same longest slice in an exchange, as they do in a group average.
+    All members of a group must find the same longest slice in an exchange, or pass it as `longest`.
     """
 
     def __init__(self, chunk_bytes: int, latency: float = 0.0, is_direct: bool = False) -> None:
@@ -194,16 +194,16 @@ class ChunkedBackend(MpiBackend):
         self._queued = 0
         self._completed = 0
 
-    def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
+    def start(self, peers: Neighbors, sent: Slices, received: Slices, longest: int = 0) -> Callable[[], None]:
         length = max(1, self.chunk_bytes // sent.tensor.itemsize)
-        offsets = range(0, max([*sent.lengths, *received.lengths]), length)
+        offsets = range(0, max([longest, *sent.lengths, *received.lengths]), length)
         for offset in offsets:
             chunks = [sent, received]
             if offsets.stop > length:
                 chunks = [chunks_of(slices, offset, length) for slices in chunks]
             self._unsent.append(partial(super().start, peers, *chunks))
         self._queued += len(offsets)
-        self._call_bytes = len(sent.lengths) * self.chunk_bytes
+        self._call_bytes = max(1, len(sent.lengths)) * self.chunk_bytes
         self._send()
         return partial(self._complete, self._queued, len(offsets))
 

@@ -13,11 +13,12 @@ import copy
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
 from hvd_gossip.graphs.families.static import complete, ring_lattice
 from hvd_gossip.graphs.fitted_ada import DENSE_START, dense_start
 from hvd_gossip.graphs.registry import register
-from hvd_gossip.graphs.schedules import CLOCKS, Decision, FunctionSchedule
+from hvd_gossip.graphs.schedules import CLOCKS, FunctionSchedule
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
@@ -146,6 +147,25 @@ def round_to_lattice(n: int, k: int) -> int:
 def _lattices(n: int) -> Callable[[int], Topology]:
     """Return the function from a degree to its lattice, which stays the same object from round to round."""
     return lru_cache(maxsize=8)(lambda k: complete(n) if k >= n - 1 else ring_lattice(n, k))
+
+
+class Decision(NamedTuple):
+    """The number of neighbors from some epoch on.
+
+    Attributes:
+        epoch: the first epoch that the decision is for.
+        k: the number of neighbors before rounding to that of a lattice.
+        measured: the value that the decision follows from; NaN for the first one.
+        reason: the reason in words.
+    """
+
+    epoch: int
+    k: int
+    measured: float
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
 
 
 class AdaFeedback:

@@ -52,7 +52,7 @@ class AutomaticGraph:
         self._size = ranks.size
         self.name = automatic_graph(DPSGD() if may_switch else method, ranks.nodes(), has_groups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
-        is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
+        is_fixed = method.streams or method.asynchronous or method.centralized
         self._is_fixed = is_fixed and not may_switch
         self._needs_meeting = self.name != DENSE and not self._is_fixed
 
@@ -189,7 +189,7 @@ class MixerBuilder:
         if self.algorithm.centralized:
             return AllreduceMixer(self._ranks, self._allreduce_backend, self.compression, self.transport)
         graph, groups = self._prepare(requested)
-        if self.algorithm.capabilities.streams:
+        if self.algorithm.streams:
             return StreamingMixer(self._ranks, graph)
         sizes = groups if max(groups) > 1 else None
         return NeighborMixer(

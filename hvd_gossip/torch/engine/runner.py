@@ -333,7 +333,7 @@ class OptimizerRunner:
         self.engine.discard()
         parameters = parameters_of(self.optimizer)
         gradients = [parameter.grad for parameter in parameters]
-        if self.algorithm.capabilities.uses_gradient:
+        if self.algorithm.needs_gradient:
             # They may be views of the flat gradients, which the step overwrites.
             gradients = copy_gradients(parameters)
         self.idle_steps += 1

@@ -26,7 +26,7 @@ def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
     in_background = runs_in_background(sim.requested_algorithm, Options(overlap=config.overlap))
     is_later = in_background and can.averages_later
     # Stale gradients have no other purpose than overlap, so they are timed that way even without the option.
-    is_delayed = can.mixes_copy and can.mixes_parameters
+    is_delayed = sim.requested_algorithm.mixes_copy and can.mixes_parameters
     clock = StepClock(
         sim.mixer,
         *clock_model(config, sim.n),

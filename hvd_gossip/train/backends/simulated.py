@@ -69,7 +69,7 @@ class SimulatedBackend(Backend):
         state = initial_model.load(self.model, config, self.task)
         # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
         may_skip_layers = bool(obstacle) and setup.conventions.expects_conditional_layers
-        may_differ = may_skip_layers and not setup.algorithm.capabilities.averages_state
+        may_differ = may_skip_layers and not setup.algorithm.averages_state
         self.sim = Simulator(
             self.model,
             n,

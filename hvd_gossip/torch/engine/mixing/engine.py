@@ -144,7 +144,7 @@ class MixingEngine(Runner, Engine):
             self._passes.warn_if_averaged_twice()
         loss = None
         needs_closure = self._runner.needs_closure
-        delays_average = self.algorithm.capabilities.delays_average
+        delays_average = self.algorithm.delays_average
         if closure is not None and is_centralized and needs_closure:
             self._passes.stage = Stage.FINAL
             closure = partial(self._evaluate_together, closure)
@@ -287,6 +287,9 @@ class MixingEngine(Runner, Engine):
             when_averaged=self._callbacks.append,
         )
 
+    def _add_shards(self, values: Tensor) -> None:
+        self._runner.gradient_probe.add_shards(values)
+
     def _is_replaced(self) -> bool:
         return bool(self._guard(self._state.writes.is_replaced_everywhere))
 
@@ -394,7 +397,7 @@ class MixingEngine(Runner, Engine):
     def _bind(self) -> None:
         """Let the mixer know the parameters, unless the algorithm mixes a copy of them."""
         can = self.algorithm.capabilities
-        if not can.mixes_copy:
+        if not self.algorithm.mixes_copy:
             self.pending.bind(self.flat)
             # Only an average at the end of a step can run on into the next forward pass.
             self.pending.guard = ParameterGuard(self.flat) if self._mixers.overlaps and can.overlaps_forward else None
@@ -420,7 +423,7 @@ class MixingEngine(Runner, Engine):
         self._state.writes.declare(self.flat.slots_of(tensors))
 
     def set_schedule(self, schedule: Schedule) -> None:
-        if self.algorithm.capabilities.delays_average:
+        if self.algorithm.delays_average:
             self.pending.cancel()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
@@ -442,7 +445,7 @@ class MixingEngine(Runner, Engine):
         state = self._state.value
         with self.flat as x:
             self._follow_writes(x)
-            values = state.newest if self.algorithm.capabilities.mixes_copy else x
+            values = state.newest if self.algorithm.mixes_copy else x
             self.pending.start_early(self.algorithm.first_averages(values, state))
 
     def wait_for(self, parameters: Iterable[Tensor]) -> None:
@@ -523,6 +526,9 @@ class MixingEngine(Runner, Engine):
     def buffers(self) -> Buffers:
         return self._buffers.flat.buffers
 
+    def _gaps(self) -> list[Tensor]:
+        return self._buffers.flat.gaps()
+
     def learning_rates(self) -> LearningRates:
         return self._buffers.learning_rates()
 
@@ -546,13 +552,12 @@ class MixingEngine(Runner, Engine):
     def needs_gradient_first(self) -> bool:
         """Whether the gradients must exist before the optimizer's own step is called."""
         # A single replica takes plain steps, but its user is held to the same rules.
-        can = self.requested_algorithm.capabilities
-        return can.uses_gradient or can.overlaps_backward
+        return self.requested_algorithm.needs_gradient or self.requested_algorithm.capabilities.overlaps_backward
 
     @property
     def exchanges_gradients(self) -> bool:
         """Whether the gradients are replaced before the optimizer's own step."""
-        return self.algorithm.capabilities.uses_gradient or self.shares_gradients
+        return self.algorithm.needs_gradient or self.shares_gradients
 
     @property
     def _has_common_gradient(self) -> bool:

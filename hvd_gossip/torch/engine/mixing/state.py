@@ -55,7 +55,7 @@ class RankState(AlgorithmState):
             self._adapt_loaded(algorithm, x)
             super().create(algorithm, x)
             self.writes.begin(algorithm, flat, self.value)
-        if algorithm.capabilities.mixes_copy:
+        if algorithm.mixes_copy:
             newest = FlatParameters(self.value.newest)
             with self._resources.collect():
                 self._pending.bind(newest)
@@ -131,7 +131,7 @@ class RankState(AlgorithmState):
             entries["writes"] = writes
         if not (self.value if self.is_created else self.loaded):
             return entries
-        if algorithm.requirements.doubly_stochastic or algorithm.capabilities.uses_gradient:
+        if algorithm.requirements.doubly_stochastic or algorithm.needs_gradient:
             # Such methods rely on a sum over the states of all ranks.
             entries["rank"] = self._world.rank
         buffers = self._buffers

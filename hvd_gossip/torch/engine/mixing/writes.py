@@ -58,7 +58,7 @@ class StateWrites:
         self.has_replaced |= self.loaded["has_replaced"]
         # The mean of all replicas may have been saved in place of the replica that this state belongs to.
         is_of_mean = self.loaded.get("is_of_mean")
-        if is_of_mean and algorithm.capabilities.delays_average:
+        if is_of_mean and algorithm.delays_average:
             # The pending average is that same mean, and must not undo what the script has written since loading it.
             detector.declare(detector.slots)
         elif is_of_mean and (write := detector.find(x)):

@@ -173,7 +173,8 @@ def dbench(arguments: Any) -> None:
     folder = Path(experiment.folder).expanduser()
     print(printable(f"experiment folder: {folder}"))
     if not experiment.tune_only:
-        print(f"report: hvd-gossip report {shell_path(folder)} --out report")
+        extension = f" --extension {shell_path(Path(experiment.extension))}" if experiment.extension else ""
+        print(f"report: hvd-gossip report {shell_path(folder)}{extension} --out report")
     if failed:
         runs = plotting.counted(len(failed), "run")
         print(f"hvd-gossip: {runs} failed. Run the same command again to retry.", file=sys.stderr)

@@ -202,7 +202,7 @@ def dry_run(experiment: Experiment) -> None:
     if still_open and not experiment.tune_only:
         print("# then the best learning rate of each implementation and scale with all seeds")
         # Any rate takes as long as the best one.
-        rates = {(name, n): experiment.grid(name).learning_rates[0] for name, n in still_open}
+        rates = {(name, n): next(iter(experiment.grid(name).learning_rates), None) for name, n in still_open}
         specs = run_specs(experiment, rates)
         unfinished += [spec for spec in specs if not spec.is_tuning and (spec.implementation, spec.n) in rates]
     if experiment_file.previews_extension(experiment):

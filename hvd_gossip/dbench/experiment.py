@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, product
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -22,6 +22,7 @@ from jsonargparse.typing import NonNegativeInt, PositiveFloat
 from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.dbench import budgets
+from hvd_gossip.dbench.settings import SEPARATOR, Setting, combinations, setting_in, setting_text, with_setting
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.experiments import default_algorithm, experiment_layout
 from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
@@ -33,6 +34,7 @@ from hvd_gossip.utils.options import flatten, option_types
 __all__ = [
     "BUDGETS",
     "GRID",
+    "OWN_ENTRIES",
     "TRAIN_OPTIONS",
     "Experiment",
     "Grid",
@@ -52,6 +54,8 @@ ENTRIES = {"run": "folder", "seed": "seeds", "n": "scales", "lr.base": "learning
 """The entries of an experiment that reserved options come from."""
 GRID = ("scales", "seeds", "learning_rates")
 """The entries of an experiment that an implementation can override, and that can be extended later."""
+OWN_ENTRIES = (*GRID, "label", "search")
+"""The entries of an implementation that are no options of its runs."""
 BUDGETS = ("equal_bytes", "equal_steps", "equal_time")
 TRAIN_OPTIONS = option_types(TrainConfig)
 VALIDATION_PART = 0.1
@@ -59,7 +63,7 @@ VALIDATION_PART = 0.1
 
 
 class Grid(NamedTuple):
-    """What one implementation is run with. `is_tuned` says whether its learning rates are tried on validation data."""
+    """What one implementation is run with. `is_tuned` says whether it tries rates or settings on validation data."""
 
     scales: list[int]
     seeds: list[int]
@@ -75,7 +79,8 @@ class Experiment:
     """Folder for the run folders."""
     implementations: dict[str, dict[str, Any]]
     """The options of hvd-gossip train for each implementation by its name, for example {D_ring: {graph: ring}}.
-    An implementation can also have its own scales, seeds and learning_rates."""
+    An implementation can also have its own scales, seeds and learning_rates, a label for reports, and a search, such as
+    {algorithm.gamma: [0.1, 0.3]}, whose values are tried together with the learning rates."""
     scales: list[Replicas]
     """Numbers of replicas."""
     seeds: list[NonNegativeInt] = field(default_factory=lambda: [1, 2, 3])
@@ -114,7 +119,11 @@ class Experiment:
         """Return the scales, seeds and learning rates of an implementation."""
         own = self.implementations[name]
         scales, seeds, rates = (getattr(self, entry) if own.get(entry) is None else own[entry] for entry in GRID)
-        return Grid(scales, seeds, [float(rate) for rate in rates], self.tune_only or len(rates) > 1)
+        return Grid(scales, seeds, list(map(float, rates)), self.tune_only or len(rates) > 1 or "search" in own)
+
+    def settings(self, name: str) -> list[Setting]:
+        """Return all combinations of the values that an implementation searches; one empty setting without a search."""
+        return combinations(self.implementations[name].get("search", {}))
 
     @property
     def groups(self) -> list[tuple[str, int]]:
@@ -168,6 +177,7 @@ class RunSpec:
         is_tuning: whether the run is for the choice of the learning rate and evaluated on validation samples.
         folder: the run folder.
         options: dotted names and values of the options of hvd-gossip train.
+        setting: its values of the options that are searched.
     """
 
     implementation: str
@@ -177,6 +187,7 @@ class RunSpec:
     is_tuning: bool
     folder: Path
     options: dict[str, Any]
+    setting: Setting = ()
 
     @property
     def name(self) -> str:
@@ -192,29 +203,44 @@ class RunSpec:
         return config
 
 
-def run_specs(experiment: Experiment, best: Mapping[tuple[str, int], float] | None = None) -> list[RunSpec]:
-    """Return the runs of an experiment: those that try learning rates, and those that use the best one.
+def run_specs(
+    experiment: Experiment,
+    best: Mapping[tuple[str, int], float | None] | None = None,
+    best_settings: Mapping[tuple[str, int], Setting] | None = None,
+) -> list[RunSpec]:
+    """Return the runs of an experiment: those that try learning rates and settings, and those that use the best ones.
 
     Args:
         experiment: the experiment.
         best: the best learning rate by implementation and scale; where it is unknown, there are only the runs that try
             learning rates.
+        best_settings: the best setting, likewise (default: the first one).
     """
+    best = best or {}
     specs: list[RunSpec] = []
     for name, n in experiment.groups:
-        _, seeds, rates, is_tuned = experiment.grid(name)
-        chosen = rates[0] if rates else None
+        _, seeds, listed, is_tuned = experiment.grid(name)
+        rates: Sequence[float | None] = listed or [None]
+        settings = experiment.settings(name)
         if is_tuned:
-            specs += [run_spec(experiment, name, n, seeds[0], rate, is_tuning=True) for rate in rates]
-            chosen = (best or {}).get((name, n))
-            if chosen is None or experiment.tune_only:
+            tried = product(settings, rates)
+            specs += [run_spec(experiment, name, n, seeds[0], rate, True, setting) for setting, rate in tried]
+            if (name, n) not in best or experiment.tune_only:
                 continue
-        specs += [run_spec(experiment, name, n, seed, chosen) for seed in seeds]
+        rate = best.get((name, n), rates[0])
+        setting = (best_settings or {}).get((name, n), settings[0])
+        specs += [run_spec(experiment, name, n, seed, rate, setting=setting) for seed in seeds]
     return completed(experiment, specs)
 
 
 def run_spec(
-    experiment: Experiment, name: str, n: int, seed: int, learning_rate: float | None, is_tuning: bool = False
+    experiment: Experiment,
+    name: str,
+    n: int,
+    seed: int,
+    learning_rate: float | None,
+    is_tuning: bool = False,
+    setting: Setting = (),
 ) -> RunSpec:
     """Return the specification of one run.
 
@@ -225,10 +251,11 @@ def run_spec(
     layout = experiment_layout(parent)
     validates = is_tuning and layout.validates
     suffix = "" if learning_rate is None else f"{layout.lr_prefix}{learning_rate:g}"
+    suffix += SEPARATOR + setting_text(setting) if setting else ""
     folder = parent / f"{name}-n{n}-s{seed}{suffix}{'-tuning' * validates}"
-    own = {option: value for option, value in experiment.implementations[name].items() if option not in GRID}
+    own = {option: value for option, value in experiment.implementations[name].items() if option not in OWN_ENTRIES}
     given = flatten(experiment.options, TRAIN_OPTIONS) | flatten(own, TRAIN_OPTIONS)
-    options = {option: value for option, value in given.items() if value is not None}
+    options = {option: value for option, value in with_setting(given, setting).items() if value is not None}
     if reserved := sorted(set(RESERVED_OPTIONS) & set(options)):
         instead = " and ".join(ENTRIES[option] for option in reserved if option in ENTRIES)
         owner = f" of {name}" if set(reserved) & set(flatten(own, TRAIN_OPTIONS)) else ""
@@ -248,7 +275,7 @@ def run_spec(
     if validates:
         options["data.validation"] = VALIDATION_PART
     options |= {"seed": seed, "run": str(folder), "progress": "none"}
-    return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options)
+    return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options, setting)
 
 
 def stored_algorithm(options: Mapping[str, Any], parent: Path, name: str) -> str | None:
@@ -286,7 +313,7 @@ def run_with_sparse_ada(parent: Path, name: str) -> Path | None:
 
 def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:
     """Return the folders of an implementation's runs that have begun, at one scale or at all."""
-    pattern = re.compile(rf"{re.escape(name)}-n{n or '[0-9]+'}-s[0-9]+(-l?r[-+.e0-9]+)?(-tuning)?")
+    pattern = re.compile(rf"{re.escape(name)}-n{n or '[0-9]+'}-s[0-9]+(-l?r[-+.e0-9]+)?({SEPARATOR}.+|-tuning)?")
     folders = (path.parent for path in sorted(parent.glob(f"{name}-n*/{run_folder.CONFIG}")))
     return [folder for folder in folders if pattern.fullmatch(folder.name)]
 
@@ -319,15 +346,13 @@ def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunS
         raise ValueError(f"{' and '.join(experiment.budgets)} cannot be combined. Choose one of them.")
     if not experiment.budgets:
         return specs
-    epochs: dict[tuple[str, int, int], int] = {}
+    epochs: dict[tuple[str, int, Setting], int] = {}
 
     def with_epochs(spec: RunSpec) -> RunSpec:
-        # Only skewed shards let the length of an epoch depend on the seed.
-        is_skewed = "data.dirichlet" in spec.options
-        key = spec.implementation, spec.n, spec.seed if is_skewed else experiment.seeds[0]
+        key = spec.implementation, spec.n, spec.setting
         if key not in epochs:
             try:
-                epochs[key] = stored_epochs(spec, is_skewed) or budget_epochs(experiment, *key)
+                epochs[key] = stored_epochs(spec, is_own=False) or budget_epochs(experiment, *key)
             except ValueError as error:
                 raise ValueError(f"run {spec.name}: {error}") from error
         return dataclasses.replace(spec, options={**spec.options, "epochs": stored_epochs(spec) or epochs[key]})
@@ -338,15 +363,19 @@ def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunS
 def stored_epochs(spec: RunSpec, is_own: bool = True) -> int | None:
     """Return the epochs that a run, or one of another seed, has begun with, which a new estimate must not change."""
     folders = [spec.folder] if is_own else runs_of(spec.folder.parent, spec.implementation, spec.n)
+    folders = [folder for folder in folders if setting_in(folder) == setting_text(spec.setting)]
     paths = (path for folder in folders if (path := folder / run_folder.CONFIG).exists())
     return next((run_folder.read_config(path).get("epochs") for path in paths), None)
 
 
-def budget_epochs(experiment: Experiment, name: str, n: int, seed: int) -> int:
+def budget_epochs(experiment: Experiment, name: str, n: int, setting: Setting) -> int:
     """Return the number of epochs in which an implementation uses up what the first one does."""
     (budget,), first = experiment.budgets, next(iter(experiment.implementations))
     reference_n = experiment.scales[0] if experiment.equal_steps else n
-    config, reference = (budget_config(experiment, *run, seed) for run in ((name, n), (first, reference_n)))
+    if len(experiment.settings(first)) > 1:
+        raise ValueError(f"{first} sets the budget, so it cannot have a search. Put another implementation first.")
+    config = budget_config(experiment, name, n, setting)
+    reference = budget_config(experiment, first, reference_n, experiment.settings(first)[0])
     if reference.epochs is None:
         raise ValueError(f"{budget} requires the number of epochs of {first}. Set `epochs` in the options.")
     if experiment.equal_steps:
@@ -358,9 +387,9 @@ def budget_epochs(experiment: Experiment, name: str, n: int, seed: int) -> int:
         raise ValueError(f"{budget} cannot be used: {error}") from error
 
 
-def budget_config(experiment: Experiment, name: str, n: int, seed: int) -> TrainConfig:
+def budget_config(experiment: Experiment, name: str, n: int, setting: Setting) -> TrainConfig:
     """Return the configuration whose costs are those of a run, whatever its number of epochs turns out to be."""
-    spec = run_spec(experiment, name, n, seed, None)
+    spec = run_spec(experiment, name, n, experiment.seeds[0], None, setting=setting)
     # The run folder decides how dense Ada starts.
     folder = run_with_sparse_ada(spec.folder.parent, name) if spec.options.get("graph") == ADA else None
     return dataclasses.replace(spec.config(), run=str(folder or spec.folder))

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from hvd_gossip.dbench.experiment import BUDGETS, GRID, TRAIN_OPTIONS, Experiment, run_specs
+from hvd_gossip.dbench.experiment import BUDGETS, GRID, OWN_ENTRIES, TRAIN_OPTIONS, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
+from hvd_gossip.dbench.settings import SPECS, check_search
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.experiments import OLD_TUNING, experiment_layout, explicit_entries
 from hvd_gossip.migrations.runs import ADDED_OPTIONS, current_options
@@ -24,12 +25,14 @@ from hvd_gossip.train.config import RECIPE_RULES, check_simulated, check_values
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.limits import MAX_RUNS
 from hvd_gossip.utils.options import option_types, parse_values
+from hvd_gossip.utils.spec_string import convert
 from hvd_gossip.utils.terminal import shell_path
 from hvd_gossip.utils.yaml_files import read_mapping, read_stored
 
 __all__ = ["Outline", "check_folder", "outline", "previews_extension", "read", "save", "without_resources"]
 
 ENTRY_TYPES = option_types(Experiment)
+MAX_LABEL_LENGTH = 80
 RESOURCE_OPTION = re.compile(r"\s+--(gpus[_-]per[_-]rank|cores[_-]per[_-]rank|device)(=|\s+)\w+")
 
 
@@ -78,8 +81,9 @@ def previews_extension(experiment: Experiment) -> bool:
 
 
 def has_rates(experiment: Experiment) -> bool:
-    """Return whether any implementation has learning rates other than the recipe's."""
-    return any(experiment.grid(name).learning_rates for name in experiment.implementations)
+    """Return whether any implementation has learning rates other than the recipe's, or a search."""
+    grids = map(experiment.grid, experiment.implementations)
+    return any(grid.learning_rates or grid.is_tuned for grid in grids)
 
 
 def has_runs(folder: Path) -> bool:
@@ -118,14 +122,48 @@ def as_mapping(entry: str, values: Any) -> dict[Any, Any]:
 
 
 def implementation(entry: str, values: Any) -> dict[str, Any]:
-    """Return the options of an implementation, and its own scales, seeds and learning rates."""
+    """Return the options of an implementation, and those of `OWN_ENTRIES` that it has."""
     values = as_mapping(entry, values)
     grid = {key: value for key, value in values.items() if key in GRID}
-    options = train_options(entry, {key: value for key, value in values.items() if key not in GRID})
+    options = train_options(entry, {key: value for key, value in values.items() if key not in OWN_ENTRIES})
+    if values.get("label") is not None:
+        options["label"] = read_label(f"{entry}.label", values["label"])
+    if values.get("search") is not None:
+        options["search"] = read_search(f"{entry}.search", values["search"])
     try:
         return options | parse_values(ENTRY_TYPES, grid, max_items=MAX_RUNS)
     except ValueError as error:
         raise ValueError(f"{entry}: {error}") from error
+
+
+def read_label(entry: str, value: Any) -> str:
+    """Return a label, without the line break that ends a block of YAML."""
+    text = str(value).strip()
+    if isinstance(value, dict | list) or len(text.splitlines()) != 1 or len(text) > MAX_LABEL_LENGTH:
+        raise ValueError(f"{entry} must be one line of at most {MAX_LABEL_LENGTH} characters. Put it in quotes.")
+    return text
+
+
+def read_search(entry: str, values: Any) -> dict[str, list[Any]]:
+    """Return the values of each searched option, by its dotted name."""
+    given = {}
+    for name, value in as_mapping(entry, values).items():
+        given |= {f"{name}.{key}": value[key] for key in value} if isinstance(value, dict) else {str(name): value}
+    try:
+        check_search(given)
+    except ValueError as error:
+        raise ValueError(f"{entry}: {error}") from error
+    search = {}
+    for name, listed in given.items():
+        if name.startswith(SPECS):
+            search[name] = [convert(value) if isinstance(value, str) else value for value in listed]
+        elif "." not in name and name not in TRAIN_OPTIONS:
+            raise ValueError(f"{entry}: {name} is no option of a run. Write algorithm.{name} or graph.{name}.")
+        else:
+            for value in listed:
+                [(current, parsed)] = train_options(entry, {name: value}).items()
+                search.setdefault(current, []).append(parsed)
+    return search
 
 
 def train_options(entry: str, values: Any) -> dict[str, Any]:
@@ -161,13 +199,18 @@ def check(experiment: Experiment, checks_methods: bool = True) -> None:
             raise ValueError(f"Invalid implementation name {name!r}. Use only letters, digits and any of _ . + -")
         for entry in GRID:
             check_list(f"implementations.{name}.{entry}", getattr(grid, entry))
-        if experiment.tune_only and not grid.learning_rates:
+        if experiment.tune_only and not (grid.learning_rates or "search" in experiment.implementations[name]):
             raise ValueError(f"tune_only requires learning_rates, but {name} has none.")
-        runs += len(grid.scales) * (len(grid.seeds) + len(grid.learning_rates) * grid.is_tuned)
+        tried = max(1, len(grid.learning_rates)) * len(experiment.settings(name))
+        runs += len(grid.scales) * (len(grid.seeds) + tried * grid.is_tuned)
+    labels = [own.get("label", name) for name, own in experiment.implementations.items()]
+    check_list("The labels of the implementations", labels)
     if experiment.extend_rates and all(len(grid.learning_rates) < 2 for grid in grids.values()):
         raise ValueError("extend_rates requires at least two learning_rates, because it continues their ratio.")
-    if experiment.tune_only and not experiment_layout(Path(experiment.folder).expanduser()).validates:
-        raise ValueError("tune_only needs a new folder, because this experiment was begun without validation samples.")
+    has_search = any("search" in own for own in experiment.implementations.values())
+    if (experiment.tune_only or has_search) and not experiment_layout(Path(experiment.folder).expanduser()).validates:
+        entry = "search" if has_search else "tune_only"
+        raise ValueError(f"{entry} needs a new folder, because this experiment was begun without validation samples.")
     if runs > MAX_RUNS:
         raise ValueError(f"The experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}. Split it up.")
     check_launch(experiment.launch)
@@ -269,7 +312,7 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
     differing = conflicts(explicit_entries(entries(saved)), explicit_entries(entries(experiment)), folder)
     if not differing:
         return
-    advice = "An existing experiment can only be extended with more seeds, scales, implementations and learning rates."
+    advice = "An existing experiment can only be extended with more seeds, scales, implementations and values to try."
     if has_runs(folder):
         advice += f" To resume its runs, use: hvd-gossip dbench {shell_path(copy_path(folder))}"
     raise ValueError(
@@ -305,7 +348,7 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
         f"{what} ({name}: {was.get(name)}, now {given.get(name)})"
         for what, (was, given) in pairs.items()
         for name in {**was, **given}
-        if was.get(name) != given.get(name) and name not in GRID
+        if was.get(name) != given.get(name) and name not in OWN_ENTRIES
     ]
 
 
@@ -322,7 +365,7 @@ def without_resources(launch: str) -> str:
 def entries_for(values: dict[str, Any], name: str) -> dict[str, Any]:
     """Return the entries of an experiment as one of its implementations overrides them."""
     own = values["implementations"][name]
-    return values | {entry: own[entry] for entry in GRID if own.get(entry) is not None}
+    return values | {entry: own[entry] for entry in (*GRID, "search") if own.get(entry) is not None}
 
 
 def tuning_conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[str]:
@@ -330,8 +373,11 @@ def tuning_conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> 
     before = set(old["learning_rates"])
     now = set(new["learning_rates"])
     may_add_rates = bool(before) and experiment_layout(folder).validates
-    was_tuned = len(before) > 1
+    searched = old.get("search", {})
+    search = new.get("search", {})
+    was_tuned = len(before) > 1 or bool(searched)
     found = {
+        "search": list(searched) != list(search) or any(set(searched[name]) - set(search[name]) for name in search),
         "tune_by": was_tuned and old["tune_by"] != new["tune_by"],
         "learning_rates": not before <= now if may_add_rates else before != now,
         "the first seed, which is used to tune the learning rate": was_tuned and old["seeds"][0] != new["seeds"][0],
@@ -346,11 +392,13 @@ class Outline(NamedTuple):
         implementations: their names, in their order.
         budget: what is held equal: "epochs", "bytes", "steps" or "time".
         tune_by: what learning rates are chosen by.
+        labels: what a report calls each implementation.
     """
 
     implementations: tuple[str, ...] = ()
     budget: str = "epochs"
     tune_by: str = OLD_TUNING
+    labels: tuple[str, ...] = ()
 
 
 def outline(folder: Path) -> Outline:
@@ -358,7 +406,7 @@ def outline(folder: Path) -> Outline:
     try:
         status = (path := copy_path(folder)).stat()
         return read_outline(path, status.st_mtime_ns, status.st_size)
-    except OSError, ValueError, KeyError, TypeError:
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return Outline()
 
 
@@ -367,4 +415,6 @@ def read_outline(path: Path, *version: int) -> Outline:
     """Read the outline in a version of a copy."""
     values = read_stored(path)
     budget = next((name.removeprefix("equal_") for name in BUDGETS if values.get(name)), "epochs")
-    return Outline(tuple(map(str, values["implementations"])), budget, values.get("tune_by") or OLD_TUNING)
+    implementations = values["implementations"]
+    labels = tuple(str((implementations[name] or {}).get("label", name)) for name in implementations)
+    return Outline(tuple(map(str, implementations)), budget, values.get("tune_by") or OLD_TUNING, labels)

@@ -17,6 +17,7 @@ from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.registry import GOSSIP, MEAN, shown_name
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.graphs.registry import AUTO
+from hvd_gossip.migrations.runs import conventions_of
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
 from hvd_gossip.train.records import log, run_folder
@@ -28,6 +29,7 @@ from hvd_gossip.utils.limits import RANGES, Replicas
 __all__ = [
     "Run",
     "data_differences",
+    "experiment_label",
     "experiment_name",
     "has_diverged",
     "is_finished",
@@ -139,6 +141,12 @@ class Run:
     def is_gossip(self) -> bool:
         """Whether the algorithm is gossip without a graph, or `adaptive_groups` in a run of an earlier release."""
         return self._traits.chooses_groups
+
+    @property
+    def has_partial_steps(self) -> bool:
+        """Whether replicas with small non-IID shards have lacked a batch in some steps, as up to 0.7.0."""
+        is_skewed = self.config.get("data", {}).get("dirichlet") and not self.config.get("steps_per_epoch")
+        return bool(is_skewed) and not conventions_of(self.info).fills_skewed_batches
 
     @property
     def is_validated(self) -> bool:
@@ -337,6 +345,9 @@ def data_differences(runs: Sequence[Run]) -> list[str]:
 def version_labels(runs: Sequence[Run]) -> list[str]:
     """Return for each run what tells it from those with another task file or other data, such as " (data 2)"."""
     labels = {run.folder: " (changed during the run)" * bool(run.checksums.changes) for run in runs}
+    is_mixed = len({run.has_partial_steps for run in runs if run.config.get("data", {}).get("dirichlet")}) > 1
+    for run in runs:
+        labels[run.folder] += " (partial steps)" * (is_mixed and run.has_partial_steps)
     for versions in code_versions(runs, "task"):
         for code, members in versions.items():
             for run in members:
@@ -438,7 +449,12 @@ def experiment_name(run: Run) -> str | None:
     return next((name for name in names if run.folder.name.startswith(name + suffix)), None)
 
 
-def position(name: str, run: Run) -> int:
-    """Return the position of an implementation in its experiment, or 0 without one."""
-    names = run.experiment.implementations
-    return names.index(name) if name in names else 0
+def position(run: Run) -> int:
+    """Return the position of a run's implementation in its experiment, or 0 without one."""
+    name = experiment_name(run)
+    return run.experiment.implementations.index(name) if name else 0
+
+
+def experiment_label(run: Run) -> str | None:
+    """Return what the experiment in whose folder the run lies calls its implementation in reports, or None."""
+    return experiment_name(run) and run.experiment.labels[position(run)]

@@ -1,19 +1,22 @@
-"""The search for learning rates, which experiments and studies share."""
+"""The search for learning rates and other settings, which experiments and studies share."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
+from itertools import product
 from typing import Any, NamedTuple
 
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, completed, run_spec, run_specs
 from hvd_gossip.dbench.runs import is_finished, validation_score
+from hvd_gossip.dbench.settings import Setting, setting_text
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.utils.spec_string import convert
 
 __all__ = [
+    "Choice",
     "Search",
-    "best_learning_rates",
-    "best_rate",
+    "best_choice",
     "current_specs",
     "describe",
     "edge_notes",
@@ -22,11 +25,11 @@ __all__ = [
 ]
 
 
-def local_search[Setting](
-    first: Iterable[Setting],
-    loss: Callable[[Setting], Any],
-    neighbors: Callable[[Setting, list[Setting]], Iterable[Setting]] = lambda best, tried: (),
-) -> tuple[list[Setting], Setting | None]:
+def local_search[T](
+    first: Iterable[T],
+    loss: Callable[[T], Any],
+    neighbors: Callable[[T, list[T]], Iterable[T]] = lambda best, tried: (),
+) -> tuple[list[T], T | None]:
     """Try some settings, and then the neighbors of the best one until all of its neighbors have been tried.
 
     The search stops at the first result that is missing. Run the missing settings and call it again to continue.
@@ -54,16 +57,36 @@ def local_search[Setting](
     return tried, None
 
 
+class Choice(NamedTuple):
+    """What a search chooses: the learning rate of one replica, or 0 for the recipe's, and a `setting_text`."""
+
+    rate: float
+    setting: str = ""
+
+    def __str__(self) -> str:
+        return " with ".join(filter(None, [f"{self.rate:g}" if self.rate else "", self.setting]))
+
+
 class Search(NamedTuple):
-    """The search for the rate of one implementation at one scale, as far as it has come.
+    """The search of one implementation at one scale, as far as it has come.
 
     Attributes:
-        specs: the runs that try rates.
-        scores: by rate, where higher is better; empty until all of these runs are finished.
+        specs: the runs that try rates and settings.
+        scores: where higher is better; empty until all of these runs are finished.
     """
 
     specs: list[RunSpec]
-    scores: dict[float, float]
+    scores: dict[Choice, float]
+
+    @property
+    def best(self) -> RunSpec:
+        """The run with the best score."""
+        chosen = best_choice(self.scores)
+        return next(spec for spec in self.specs if choice_of(spec) == chosen)
+
+
+def choice_of(spec: RunSpec) -> Choice:
+    return Choice(spec.learning_rate or 0.0, setting_text(spec.setting))
 
 
 def searches(experiment: Experiment) -> dict[tuple[str, int], Search]:
@@ -72,30 +95,32 @@ def searches(experiment: Experiment) -> dict[tuple[str, int], Search]:
 
 
 def search(experiment: Experiment, name: str, n: int) -> Search:
-    """Return the search with the rates of the experiment, and those beyond them that the results so far call for."""
+    """Return the search with the grid of the experiment, and the rates beyond it that the results so far call for."""
     grid = experiment.grid(name)
+    settings: dict[str, Setting] = {setting_text(setting): setting for setting in experiment.settings(name)}
+    first = [Choice(rate, text) for text, rate in product(settings, grid.learning_rates or [0.0])]
 
     @cache
-    def spec_of(rate: float) -> RunSpec:
-        return run_spec(experiment, name, n, grid.seeds[0], rate, is_tuning=True)
+    def spec_of(choice: Choice) -> RunSpec:
+        return run_spec(experiment, name, n, grid.seeds[0], choice.rate or None, True, settings[choice.setting])
 
-    scores: dict[float, float] = {}
+    scores: dict[Choice, float] = {}
 
-    def loss(rate: float) -> tuple[float, float] | None:
-        if rate not in scores:
-            if not is_finished(spec_of(rate).folder):
+    def loss(choice: Choice) -> tuple[float, Choice] | None:
+        if choice not in scores:
+            if not is_finished(spec_of(choice).folder):
                 return None
-            scores[rate] = score_of(spec_of(rate), experiment.tune_by or "loss")
-        return -scores[rate], rate
+            scores[choice] = score_of(spec_of(choice), experiment.tune_by or "loss")
+        return -scores[choice], choice
 
-    def beyond_the_grid(_: float, tried: list[float]) -> list[float]:
+    def beyond_the_grid(best: Choice, tried: list[Choice]) -> list[Choice]:
         further = rate_beyond(scores)
-        if further is None or len(tried) >= len(grid.learning_rates) + experiment.extend_rates:
+        if further is None or len(tried) >= len(first) + experiment.extend_rates:
             return []
-        return [further]
+        return [best._replace(rate=further)]
 
-    rates, best = local_search(grid.learning_rates, loss, beyond_the_grid)
-    specs = completed(experiment, [spec_of(rate) for rate in rates])
+    choices, best = local_search(first, loss, beyond_the_grid)
+    specs = completed(experiment, list(map(spec_of, choices)))
     return Search(specs, {} if best is None else scores)
 
 
@@ -106,56 +131,66 @@ def score_of(spec: RunSpec, by: str) -> float:
     return validation_score(log.read(spec.folder / "metrics.jsonl")[-1], metric, by)
 
 
-def best_rate(scores: Mapping[float, float]) -> float:
-    """Return the rate with the highest score, and of equals the smaller one."""
-    return min(scores, key=lambda rate: (-scores[rate], rate))
+def best_choice(scores: Mapping[Choice, float]) -> Choice:
+    """Return the choice with the highest score, and of equals the smaller rate."""
+    return min(scores, key=lambda choice: (-scores[choice], choice))
 
 
-def rate_beyond(scores: Mapping[float, float]) -> float | None:
+def rate_beyond(scores: Mapping[Choice, float]) -> float | None:
     """Return the next rate beyond the best one if that is the highest or the lowest, as far away as its neighbor.
 
     Example:
-        >>> rate_beyond({0.1: 1, 0.2: 2}), rate_beyond({0.1: 2, 0.4: 1}), rate_beyond({0.1: 1, 0.2: 2, 0.4: 1})
-        (0.4, 0.025, None)
+        >>> [rate_beyond({Choice(0.1): 1, Choice(0.2): 2, Choice(0.4): last}) for last in (3, 1)]
+        [0.8, None]
     """
-    if len(scores) < 2:
+    best = best_choice(scores)
+    rates = sorted(choice.rate for choice in scores if choice.setting == best.setting)
+    if len(rates) < 2:
         return None
-    best, rates = best_rate(scores), sorted(scores)
-    neighbor = {rates[0]: rates[1], rates[-1]: rates[-2]}.get(best)
-    return None if neighbor is None else float(f"{best * best / neighbor:.3g}")
+    neighbor = {rates[0]: rates[1], rates[-1]: rates[-2]}.get(best.rate)
+    return None if neighbor is None else float(f"{best.rate * best.rate / neighbor:.3g}")
 
 
 def describe(name: str, n: int, found: Search) -> str:
-    """Return a line with the best learning rate of a finished search, and the validation loss of each one."""
+    """Return a line with the best choice of a finished search, and the validation loss of each one."""
+    best = best_choice(found.scores)
+    start = f"{name} at n = {n}: {'learning rate ' * bool(best.rate)}{best}"
     last = [log.read(spec.folder / "metrics.jsonl")[-1] for spec in found.specs]
     if metrics := [record["metric"] for record in last if "test_samples" in record and "loss" not in record]:
-        return f"{name} at n = {n}: learning rate {best_rate(found.scores):g} (by the validation {metrics[0]})"
-    losses = sorted((spec.learning_rate, -score_of(spec, "loss")) for spec in found.specs)
-    listed = ", ".join(f"{loss:.4g} at {rate:g}" for rate, loss in losses)
-    return f"{name} at n = {n}: learning rate {best_rate(found.scores):g} (validation loss {listed})"
+        return f"{start} (by the validation {metrics[0]})"
+    losses = sorted((choice_of(spec), -score_of(spec, "loss")) for spec in found.specs)
+    return f"{start} (validation loss {', '.join(f'{loss:.4g} at {choice}' for choice, loss in losses)})"
 
 
-def edge_notes(scores: Mapping[tuple[str, int], Mapping[float, float]]) -> list[str]:
-    """Return a warning for each implementation whose best rate is on the boundary of its grid, given its scores."""
+def edge_notes(scores: Mapping[tuple[str, int], Mapping[Choice, float]]) -> list[str]:
+    """Return a warning for each best rate or value that is on the boundary of its grid, given the scores."""
     scales: dict[tuple[str, str], list[int]] = {}
-    for (name, n), of_rates in sorted(scores.items()):
-        if further := rate_beyond(of_rates):
-            best = best_rate(of_rates)
-            text = f"{best:g}, is the {'highest' if further > best else 'lowest'} that was tried. Add {further:g}"
+    for (name, n), of_choices in sorted(scores.items()):
+        for text in edges_of(of_choices) if of_choices else ():
             scales.setdefault((name, text), []).append(n)
-    return [
-        f"{name} at n = {', '.join(map(str, ns))}: the best learning rate, {text} to learning_rates or increase "
-        "extend_rates."
-        for (name, text), ns in scales.items()
-    ]
+    return [f"{name} at n = {', '.join(map(str, ns))}: the best {text}." for (name, text), ns in scales.items()]
 
 
-def best_learning_rates(experiment: Experiment) -> dict[tuple[str, int], float]:
-    """Return the best rate by implementation and scale; where a rate has not been tried to the end, it is open."""
-    return {key: best_rate(found.scores) for key, found in searches(experiment).items() if found.scores}
+def edges_of(scores: Mapping[Choice, float]) -> Iterator[str]:
+    """Yield the ends of the sentences of `edge_notes`."""
+    best = best_choice(scores)
+    if further := rate_beyond(scores):
+        side = "highest" if further > best.rate else "lowest"
+        advice = f"Add {further:g} to learning_rates or increase extend_rates"
+        yield f"learning rate, {best.rate:g}, is the {side} that was tried. {advice}"
+    for pair, *tried in zip(*(choice.setting.split(",") for choice in (best, *scores)), strict=False):
+        name, _, text = pair.partition("=")
+        values = {convert(other.partition("=")[2]) for other in tried}
+        numbers = sorted(value for value in values if type(value) in (int, float))
+        if len(numbers) > 1 and convert(text) in (numbers[0], numbers[-1]):
+            side = "lowest" if convert(text) == numbers[0] else "highest"
+            yield f"{name}, {text}, is the {side} that was tried. Add values to its search if it allows more"
 
 
 def current_specs(experiment: Experiment) -> list[RunSpec]:
-    """Return the runs that are known by now: those that try rates, and then those with the best ones."""
-    tuning = [spec for found in searches(experiment).values() for spec in found.specs]
-    return tuning + [spec for spec in run_specs(experiment, best_learning_rates(experiment)) if not spec.is_tuning]
+    """Return the runs that are known by now: those that try rates and settings, and then those with the best ones."""
+    found = searches(experiment)
+    best = {key: own.best for key, own in found.items() if own.scores}
+    rates = {key: spec.learning_rate for key, spec in best.items()}
+    final = run_specs(experiment, rates, {key: spec.setting for key, spec in best.items()})
+    return [spec for own in found.values() for spec in own.specs] + [spec for spec in final if not spec.is_tuning]

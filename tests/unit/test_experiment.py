@@ -12,12 +12,16 @@ import yaml
 
 from hvd_gossip.dbench import execute, experiment_file
 from hvd_gossip.dbench.experiment import command, run_specs
-from hvd_gossip.dbench.tuning import best_learning_rates, current_specs
+from hvd_gossip.dbench.tuning import current_specs, edge_notes, searches
 from hvd_gossip.train import adaptive_graph
 
 pytestmark = pytest.mark.slow
 
 IMPLEMENTATIONS = {"C_complete": {"algorithm": "allreduce"}, "D_ring": {"graph": "ring"}}
+
+
+def best_learning_rates(experiment):
+    return {key: found.best.learning_rate for key, found in searches(experiment).items() if found.scores}
 
 
 def written(tmp_path: Path, **changes) -> Path:
@@ -546,3 +550,66 @@ def test_a_spec_string_without_quotes_gets_a_hint(tmp_path):
     path.write_text("folder: runs\nscales: [4]\nimplementations:\n  Ada: {graph: ada:k0=10,gamma=0.02}\n")
     with pytest.raises(ValueError, match=r"'gamma=0.02'.* quote a value that has commas"):
         experiment_file.read(path)
+
+
+# Searches and labels
+
+CHOCO = {"algorithm": "choco:compressor=sign", "graph": "ring"}
+
+
+def searching(tmp_path, search, **changes):
+    implementations = {"choco": CHOCO | {"search": search}}
+    return experiment_file.read(written(tmp_path, **{"implementations": implementations, "scales": [4], **changes}))
+
+
+def test_options_and_rates_are_searched_together(tmp_path):
+    search = {"algorithm": {"gamma": [0.1, 0.4]}, "optimizer.momentum": [0, 0.9]}
+    experiment = searching(tmp_path, search, learning_rates=[0.1, 0.2], extend_rates=1)
+    tried = current_specs(experiment)
+    assert len({spec.folder for spec in tried}) == 8 and all(spec.config().data.validation for spec in tried)
+    for spec in tried:
+        pretend(spec, loss=0.1 if spec.name == "choco-n4-s1-lr0.2@gamma=0.4,momentum=0-tuning" else 1.0)
+    (further,) = current_specs(experiment)[8:]
+    assert further.name == "choco-n4-s1-lr0.4@gamma=0.4,momentum=0-tuning"
+    pretend(further, loss=0.5)
+    final = [spec.config() for spec in current_specs(experiment) if not spec.is_tuning]
+    found = [(config.seed, config.algorithm, config.optimizer.momentum, config.lr.base) for config in final]
+    assert found == [(seed, "choco:compressor=sign,gamma=0.4", 0, 0.2) for seed in (1, 2, 3)]
+    notes = edge_notes({key: own.scores for key, own in searches(experiment).items()})
+    assert len(notes) == 2 and "the best gamma, 0.4, is the highest" in notes[0]
+
+
+def test_a_search_needs_no_learning_rates_and_can_only_grow(tmp_path):
+    experiment = searching(tmp_path, {"algorithm.gamma": [0.1, 0.4]})
+    execute.lock(experiment, tmp_path / "runs").close()
+    for spec in current_specs(experiment):
+        pretend(spec, loss=spec.setting[0][1])
+    assert current_specs(experiment)[-1].name == "choco-n4-s3@gamma=0.1"
+    experiment_file.check_folder(searching(tmp_path, {"algorithm.gamma": [0.05, 0.1, 0.4]}), tmp_path / "runs")
+    with pytest.raises(ValueError, match=r"differs in search \(choco\)"):
+        experiment_file.check_folder(searching(tmp_path, {"algorithm.gamma": [0.05, 0.1]}), tmp_path / "runs")
+
+
+@pytest.mark.parametrize(
+    ("search", "message"),
+    [
+        ({}, "expected options with lists"),
+        ({"gamma": [0.1]}, "Write algorithm.gamma"),
+        ({"algorithm.gamma": 0.1}, "must be a list"),
+        ({"algorithm.gamma": [0.1, 0.1]}, "values must differ"),
+        ({"algorithm.gamma": [0.1, 7]}, "gamma=7.*gamma"),
+        ({"algorithm.gama": [0.1]}, "did you mean 'gamma'"),
+        ({"algorithm.compressor": ["top_k"]}, "sets already"),
+        ({"optimizer.momentum": ["much"]}, "momentum"),
+        ({"lr.base": [0.1]}, "sets lr.base itself"),
+    ],
+)
+def test_a_wrong_search_is_refused(tmp_path, search, message):
+    with pytest.raises(ValueError, match=message):
+        searching(tmp_path, search)
+
+
+@pytest.mark.parametrize("label", ["", "two\nlines", "x" * 81, ["list"], "C_complete"])
+def test_a_wrong_label_is_refused(tmp_path, label):
+    with pytest.raises(ValueError, match="label"):
+        experiment_file.read(written(tmp_path, implementations=IMPLEMENTATIONS | {"other": {"label": label}}))

@@ -321,8 +321,9 @@ def test_a_page_for_a_paper_has_truetype_fonts_and_no_empty_parts_or_paths(tmp_p
     assert "there is no folder nothing." in text
     assert "<dt>init_from</dt><dd>first</dd>" in text
     assert '<th class="number">peak learning rate</th>' in text and '<td class="number">0.04</td>' in text
+    # Two graphs show no trend.
     assert {path.stem for path in out.glob("*.pdf")} == {
-        "differences", "learning_curves", "connections", "time_to_target", "budgets", "costs",
+        "differences", "learning_curves", "time_to_target", "budgets", "costs",
     }  # fmt: skip
     assert len(rows(out / "scaling.csv")) == 2
     figure = (out / "learning_curves.pdf").read_bytes()

@@ -110,8 +110,10 @@ def test_runs_of_an_experiment_have_its_names_and_those_on_validation_samples_ar
 
 
 def test_scales_share_the_warning_about_the_boundary_of_a_grid() -> None:
-    rising = {0.1: 1.0, 0.2: 2.0}
-    (note,) = tuning.edge_notes({("ring", 8): rising, ("ring", 16): rising, ("torus", 8): rising | {0.4: 1.0}})
+    rising = {tuning.Choice(0.1): 1.0, tuning.Choice(0.2): 2.0}
+    (note,) = tuning.edge_notes(
+        {("ring", 8): rising, ("ring", 16): rising, ("torus", 8): rising | {tuning.Choice(0.4): 1.0}}
+    )
     assert note.startswith("ring at n = 8, 16: the best learning rate, 0.2, is the highest that was tried. Add 0.4 ")
 
 

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import combinations
 from typing import Any, NamedTuple
 
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step
 from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
 from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise, method_of
@@ -25,7 +26,7 @@ from hvd_gossip.train.adaptive_graph import ADA
 from hvd_gossip.utils.plotting import counted, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["Claim", "answers", "plot", "with_shared_conditions"]
+__all__ = ["Claim", "answers", "can_show_trends", "plot", "with_shared_conditions"]
 
 DBENCH = "DBench and Ada, arXiv:2509.12213"
 SPECTRAL_GAP = "(A)D-PSGD with a larger spectral gap, arXiv:2002.01119"
@@ -103,6 +104,17 @@ def answers(data: ReportData) -> list[Claim]:
     return found
 
 
+def can_show_trends(data: ReportData) -> bool:
+    """Return whether a scale has enough runs of allreduce and of D-PSGD on given graphs to relate accuracy to them."""
+
+    def counts(group: Group) -> bool:
+        is_dpsgd = type(method_of(group.runs[0])) is DPSGD and "next_neighbors" not in group.runs[0].records[0]
+        return is_dpsgd or is_allreduce(group)
+
+    scales = (connections.distinct(list(filter(counts, comparable_groups(data, n)))) for n in data.scales)
+    return any(len(groups) >= MIN_POINTS for groups in scales)
+
+
 def comparable_groups(data: ReportData, n: int) -> list[Group]:
     """Return the finished groups of a scale that have the workload of the baseline, or else of the first group."""
     groups = [group for group in data.groups_at(n) if not group.unfinished]
@@ -123,7 +135,7 @@ def is_allreduce(group: Group) -> bool:
 def algorithm_name(group: Group) -> str | None:
     """Return the name of a group's algorithm, or None for a user's own and for the momentum correction."""
     method = method_of(group.runs[0])
-    if method is None or method.capabilities.corrects_momentum:
+    if method is None or method.corrects_momentum:
         return None
     # A user's subclass inherits the name of its base class.
     return method.name if type(method).__module__.startswith("hvd_gossip.") else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
-from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, Group, ReportData, learning_rate, peak_learning_rate
+from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, Group, ReportData, choice_of, peak_learning_rate
 from hvd_gossip.dbench.report.phrases import listed, names_of
 from hvd_gossip.dbench.runs import Run, experiment_name
 from hvd_gossip.train import config as configuration
@@ -48,9 +48,13 @@ def describe_training(groups: Sequence[Group]) -> str:
     runs = [run for group in groups for run in group.runs]
     counts = sorted(set(map(steps, runs)))
     sizes = sorted({size for run in runs if (size := batch_size(run))})
+    # Implementations are compared fairly if only the seed changes the steps.
+    by_seed = {(run.config["seed"], steps(run)) for run in runs}
+    have_same_seeds = len({frozenset(group.metrics_by_seed()) for group in groups}) == 1
+    follow_seed = have_same_seeds and len(by_seed) == len(dict(by_seed))
     differing = [
         f"{name} ({values[0]:,} to {values[-1]:,})"
-        for name, values in {"steps": counts, "batch size": sizes}.items()
+        for name, values in {"steps": [] if follow_seed else counts, "batch size": sizes}.items()
         if len(values) > 1
     ]
     differing += differing_options(groups)
@@ -59,6 +63,8 @@ def describe_training(groups: Sequence[Group]) -> str:
         given = "" if budget in ("epochs", "steps", "nothing") else f"were given equal {budget}, and "
         return f"These runs {given}also differ in {listed(differing)}."
     batches = f" with batches of {sizes[0]:,}" if sizes else ""
+    if len(counts) > 1:
+        return f"All take the same steps{batches}: {counts[0]:,} to {counts[-1]:,}, depending on the seed."
     return f"All take {counts[0]:,} steps{batches}."
 
 
@@ -77,7 +83,13 @@ def differing_options(groups: Sequence[Group]) -> list[str]:
 
 
 def describe_tuning(data: ReportData, groups: Sequence[Group]) -> str:
-    """Return a sentence on how the learning rates of groups were chosen."""
+    """Return the sentences on how the learning rates and the settings of groups were chosen."""
+    text = describe_rates(data, groups)
+    searched = [group for group in groups if choice_of(group.runs[0]).setting]
+    return f"{text} Further options were tuned on validation data for {names_of(searched)}." if searched else text
+
+
+def describe_rates(data: ReportData, groups: Sequence[Group]) -> str:
     searches = [searched_runs(data, group) for group in groups]
     tuned = [group for group, search in zip(groups, searches, strict=True) if search]
     if not tuned:
@@ -98,4 +110,4 @@ def searched_runs(data: ReportData, group: Group) -> list[Run]:
     place = first.folder.parent, first.config["n"]
     same = (run for run in data.untuned if (run.folder.parent, run.config["n"]) == place)
     name = experiment_name(first)
-    return [run for run in same if experiment_name(run) == name and learning_rate(run) != learning_rate(first)]
+    return [run for run in same if experiment_name(run) == name and choice_of(run).rate != choice_of(first).rate]

@@ -76,6 +76,9 @@ def spectral_gap(run: Run) -> float:
     if run.config["graph"].startswith("ada_feedback") and degree is not None:
         # The degree was decided during training, so that only the records know it.
         return graph_gap(f"ring_lattice:k={round(degree)}" if degree < n - 1 else "complete", n, 0, 0)
+    if "next_neighbors" in run.records[middle]:
+        # A new instance of a user's adaptive schedule would give its first graph.
+        return math.nan
     return graph_gap(run.config["graph"], n, run.config["seed"], middle)
 
 

@@ -9,14 +9,21 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, curve_rows, draw_band, plot_by_scale
+from hvd_gossip.dbench.report.panel import (
+    Panel,
+    curve_rows,
+    draw_band,
+    is_unbounded,
+    leave_out_explosions,
+    plot_by_scale,
+)
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.plotting import grid, label_axis, legend
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs", "plot_feedback", "plot_neighbors"]
 
-BAND = "Lines show the mean over seeds, and bands show the minimum and maximum."
+BAND = "Lines show the mean over seeds, and bands show the minimum and maximum. A diverging curve may leave its plot."
 MEGABYTES = "MB sent per replica"
 MODELLED_TIME = "modelled time (s)"
 
@@ -68,6 +75,8 @@ def plot_costs(data: ReportData) -> Panel:
                 # Six digits would run into the next label.
                 axis.ticklabel_format(axis="x", scilimits=(-3, 4))
             label_axis(axis, f"{title}, n = {n:,}" if axis is plots[0] else "", name)
+        if is_unbounded(data, title):
+            leave_out_explosions(plots)
     legend(figure)
     caption = (
         f"Test {data.first_run.metric} of the averaged model against the samples of all replicas, the megabytes that "
@@ -94,13 +103,17 @@ def draw_costs(axis: Any, group: Group, name: str, title: str, value: Callable[[
 
 def plot_neighbors(data: ReportData) -> Panel:
     """Plot the number of neighbors of adaptive graphs against the epoch."""
-    adaptive = ReportData([group for group in data.groups if str(group.graph_name).startswith("ada")])
+    adaptive = ReportData(list(filter(has_adaptive_graph, data.groups)))
     if not adaptive.groups:
         return Panel.empty("adaptive_graphs")
     lines = [("neighbors per step", partial(Run.values, name="neighbors_per_step"), "linear")]
     figure, rows = plot_by_scale(adaptive, lines)
     caption = "Neighbors that each replica received from in a step of each epoch, as counted during training."
     return Panel("adaptive_graphs", "Adaptive graphs", caption, figure, rows)
+
+
+def has_adaptive_graph(group: Group) -> bool:
+    return group.graph_name == "ada" or "next_neighbors" in group.runs[0].records[0]
 
 
 def plot_feedback(data: ReportData) -> Panel:
@@ -127,7 +140,7 @@ def plot_feedback(data: ReportData) -> Panel:
 
 
 def decisions(data: ReportData) -> Rows:
-    """Return a row for each change that `ada_feedback` made, with the measured value and the reason."""
+    """Return a row for each change that an adaptive graph has made, with the measured value and the reason."""
     rows: Rows = []
     for group in data.groups:
         for run in group.runs:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
 
 from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step, format_bytes
 from hvd_gossip.dbench.report import conditions
-from hvd_gossip.dbench.report.groups import Group, ReportData, peak_learning_rate
+from hvd_gossip.dbench.report.groups import Group, ReportData, choice_of, peak_learning_rate
 from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, plus_minus, quoted
 from hvd_gossip.dbench.report.summary import seeds
 from hvd_gossip.dbench.runs import Run, data_differences
@@ -121,8 +122,14 @@ def describe_best(data: ReportData, groups: list[Group]) -> str:
     if math.isnan(leads[0].difference.half_width):
         reason = "one seed each" if all(len(group.runs) == 1 for group in groups) else "seeds that do not vary"
         return f"{winner}. With {reason}, any difference may be due to chance."
-    if tied := [lead.reference for lead in leads if not lead.difference.is_clear]:
-        return f"{winner}, but the seeds cannot separate it from {names_of(tied)}."
+    # A group that ends behind a clearly worse one is not tied with the best. Its own seeds vary too much.
+    tied = [lead.reference for lead in takewhile(lambda lead: not lead.difference.is_clear, leads)]
+    noisy = [lead.reference for lead in leads[len(tied) :] if not lead.difference.is_clear]
+    doubt = f" Further behind, but too variable between seeds to be sure: {names_of(noisy)}." if noisy else ""
+    if tied:
+        return f"{winner}, but the seeds cannot separate it from {names_of(tied)}.{doubt}"
+    if noisy:
+        return f"{winner}.{doubt}"
     lead = effect_text(run, leads[0].difference)
     return f"{winner}, and is clearly ahead of all others: {lead} from the next, {quoted(others[0].implementation)}."
 
@@ -172,6 +179,7 @@ def row(data: ReportData, group: Group, comparison: Comparison | None) -> dict[s
         "steps": f"{max(map(conditions.steps, group.runs)):,}",
         "batch": conditions.batch_size(run),
         "peak learning rate": f"{rate:.3g}" if rate else "",
+        "tuned options": choice_of(run).setting.replace(",", ", "),
         "sent per step": format_bytes(group.mean(bytes_per_step)),
         "between nodes": format_bytes(group.mean(bytes_between_nodes)),
     }
@@ -183,11 +191,11 @@ def explanation(data: ReportData) -> str:
 
 
 def describe_bytes(data: ReportData) -> str:
-    text = '"Sent per step" counts the bytes of the busiest replica, including those that stay within a node'
+    text = '"Sent per step" counts the bytes of the average replica, including those that stay within a node'
     unknown = [group for group in data.groups if math.isnan(group.mean(bytes_between_nodes))]
     if len(unknown) == len(data.groups):
         return f"{text}. The records do not tell how many cross between nodes."
-    text += ', and "between nodes" those that the average replica sends to other nodes.'
+    text += ', and "between nodes" those that it sends to other nodes.'
     return f"{text} The records of {names_of(unknown)} do not tell the latter." if unknown else text
 
 

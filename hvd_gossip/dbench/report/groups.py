@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,6 +21,7 @@ from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import (
     Run,
     data_differences,
+    experiment_label,
     experiment_name,
     position,
     score,
@@ -27,7 +29,8 @@ from hvd_gossip.dbench.runs import (
     version_labels,
 )
 from hvd_gossip.dbench.seed_noise import SeedNoise
-from hvd_gossip.dbench.tuning import best_rate, edge_notes
+from hvd_gossip.dbench.settings import setting_in
+from hvd_gossip.dbench.tuning import Choice, best_choice, edge_notes
 from hvd_gossip.graphs import GRAPHS
 from hvd_gossip.graphs.fitted_ada import dense_start
 from hvd_gossip.migrations.runs import counts_whole_models
@@ -38,6 +41,7 @@ __all__ = [
     "Group",
     "Key",
     "ReportData",
+    "choice_of",
     "final_noise",
     "gather",
     "is_tuning",
@@ -250,18 +254,20 @@ def gather(
     results, untuned = split_tuning(runs)
     groups, duplicates = drop_duplicates(group_runs(results))
     names = list(dict.fromkeys(group.implementation for group in groups))
+    # The name of an implementation also stands for its label.
+    baseline = {experiment_name(group.runs[0]): group.implementation for group in groups}.get(baseline or "", baseline)
     if baseline not in (None, *names):
         raise ValueError(f"--baseline must be one of {', '.join(map(repr, names))}, but got {baseline!r}")
     edges = edge_notes({(name, n): scores for (_, name, n), scores in tuning_scores(runs).items()})
     notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *edges]
-    notes += describe_samples(results) + describe_graphs(groups)
+    notes += describe_samples(results) + describe_graphs(groups) + describe_skew(groups)
     return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin, baseline)
 
 
 def group_runs(runs: list[Run]) -> list[Group]:
     """Group runs by implementation and scale, with the implementations in the order of their experiment."""
     named = list(zip(implementation_names(runs), runs, strict=True))
-    order = sorted(named, key=lambda pair: position(*pair))
+    order = sorted(named, key=lambda pair: position(pair[1]))
     numbers = {name: number for number, name in enumerate(dict.fromkeys(name for name, _ in order))}
     named.sort(key=lambda pair: (numbers[pair[0]], pair[1].config["n"], pair[1].config["seed"]))
     groups = groupby(named, key=lambda pair: (pair[0], pair[1].config["n"]))
@@ -322,7 +328,7 @@ def implementation_names(runs: list[Run]) -> list[str]:
     Runs of an experiment have the name that the experiment gives them; others are named by algorithm, graph and all
     options that differ between them.
     """
-    names = [experiment_name(run) for run in runs]
+    names = [experiment_label(run) for run in runs]
     unnamed = [run for run, name in zip(runs, names, strict=True) if name is None]
     differing = naming_options(unnamed)
     options = [configuration.flat(run.config) for run in runs]
@@ -387,36 +393,44 @@ def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     return results, [run for run in runs if id(run) in tuning]
 
 
-def tuning_scores(runs: list[Run]) -> dict[tuple[Path, str, int], dict[float, float]]:
-    """Return the score of each rate that was tried on validation samples, by experiment, implementation and scale."""
-    scores: dict[tuple[Path, str, int], dict[float, float]] = {}
+def tuning_scores(runs: list[Run]) -> dict[tuple[Path, str, int], dict[Choice, float]]:
+    """Return the score of each choice that was tried on validation samples, by experiment, implementation and scale."""
+    scores: dict[tuple[Path, str, int], dict[Choice, float]] = {}
     for run in runs:
-        if run.is_validated and run.finished and (name := experiment_name(run)):
+        if run.is_validated and run.finished and (name := experiment_label(run)):
             value = validation_score(run.records[-1], run.info["task"]["metric"], run.experiment.tune_by)
-            scores.setdefault((run.folder.parent, name, run.config["n"]), {})[learning_rate(run)] = value
+            scores.setdefault((run.folder.parent, name, run.config["n"]), {})[choice_of(run)] = value
     return scores
 
 
 def outdone(runs: list[Run]) -> list[Run]:
-    """Return the results of experiments with a rate that another one has beaten, then or when rates were added."""
+    """Return the results of experiments with a choice that another one has beaten, then or when more were tried."""
     results: dict[tuple[Path, str, int], list[Run]] = {}
     for run in runs:
-        if (name := experiment_name(run)) and not run.is_validated:
+        if (name := experiment_label(run)) and not run.is_validated:
             results.setdefault((run.folder.parent, name, run.config["n"]), []).append(run)
     scores, beaten = tuning_scores(runs), []
     for key, members in results.items():
-        if len(rates := set(map(learning_rate, members))) > 1:
-            tried = {rate: value for rate, value in scores.get(key, {}).items() if rate in rates}
-            chosen = best_rate(tried) if tried else chosen_rate(members)
-            beaten += [run for run in members if learning_rate(run) != chosen]
+        if len(choices := set(map(choice_of, members))) > 1:
+            tried = {choice: value for choice, value in scores.get(key, {}).items() if choice in choices}
+            chosen = best_choice(tried) if tried else common_choice(members)
+            beaten += [run for run in members if choice_of(run) != chosen]
     return beaten
 
 
-def chosen_rate(runs: list[Run]) -> Any:
-    """Return the rate that further seeds have taken, or else the smallest one with the best result."""
-    seeds = Counter(map(learning_rate, runs))
-    results = ((learning_rate(run), score(run.final_metric(), run.higher_is_better)) for run in runs)
-    return min((-seeds[rate], -result, rate) for rate, result in results)[2]
+def common_choice(runs: list[Run]) -> Choice:
+    """Return the choice that further seeds have taken, or else the one with the best result."""
+    seeds = Counter(map(choice_of, runs))
+    results = ((choice_of(run), score(run.final_metric(), run.higher_is_better)) for run in runs)
+    return min((-seeds[choice], -result, choice) for choice, result in results)[2]
+
+
+def choice_of(run: Run) -> Choice:
+    """Return the learning rate and the setting that an experiment has given a run."""
+    has_own_rate = re.search(r"-s\d+-l?r[-+.e\d]+($|@|-tuning)", run.folder.name)
+    setting = setting_in(run.folder) if experiment_name(run) else ""
+    # A recipe may fit its rate to the setting, and to the samples that validation leaves.
+    return Choice(learning_rate(run) if has_own_rate or not setting else 0.0, setting)
 
 
 def learning_rate(run: Run) -> Any:
@@ -452,6 +466,13 @@ def describe_graphs(groups: Sequence[Group]) -> list[str]:
         "these runs recorded one model for each neighbor, but dense lattices send at most three": unsliced,
     }
     return [f"{text}: {first_few(list(names))}" for text, names in notes.items() if names]
+
+
+def describe_skew(groups: Sequence[Group]) -> list[str]:
+    """Return a note on non-IID runs of earlier releases."""
+    names = list(dict.fromkeys(group.implementation for group in groups if group.runs[0].has_partial_steps))
+    text = "replicas with small non-IID shards had no batch in many steps, which handicaps allreduce, so repeat"
+    return [f"{text}: {first_few(names)}"] if names else []
 
 
 def describe_samples(runs: Sequence[Run]) -> list[str]:

@@ -32,25 +32,22 @@ from hvd_gossip.utils.tables import Rows, lines
 
 __all__ = ["PAGE", "write"]
 
-PLOTS = (
+COMPARISONS = (
     scaling.plot_differences,
-    claims.plot,
     scaling.plot_metric,
+    curves.plot_costs,
     curves.plot_epochs,
+    scaling.plot_time,
+)
+TRENDS = (
     connections.plot,
     connections.plot_epochs,
-    dispersion.plot,
     dispersion.plot_averaging,
     dispersion.plot_depth,
     dispersion.plot_ranks,
-    curves.plot_feedback,
-    curves.plot_neighbors,
-    scaling.plot_time,
-    curves.plot_costs,
-    times.plot_step,
-    times.plot_pace,
 )
-"""The functions that draw the panels, in the order of the page."""
+"""The evidence on the papers' trends, which means little unless D-PSGD has run on several graphs."""
+DETAILS = (dispersion.plot, curves.plot_feedback, curves.plot_neighbors, times.plot_step, times.plot_pace)
 PAGE = "report.html"
 ABSOLUTE_FOLDERS = re.compile(r"(?<![^\s=('\[])~?(/[^\s/]+)+/(?=[^\s/])")
 """The folders of an absolute path within a text."""
@@ -88,7 +85,7 @@ def write(
             write_csv(folder / f"{name}.csv", rows)
         for name, (rows, caption) in printed.items():
             (folder / f"{name}.tex").write_text(latex_table(rows, caption), encoding="utf-8")
-        panels = [plot(data) for plot in PLOTS]
+        panels = draw_panels(data)
         for panel in panels:
             write_csv(folder / f"{panel.name}.csv", panel.rows)
         panels = [panel for panel in panels if panel.figure]
@@ -103,6 +100,17 @@ def write(
     except OSError as error:
         raise ValueError(f"the report cannot be written to {folder}: {error}") from error
     return folder / PAGE
+
+
+def draw_panels(data: ReportData) -> list[Panel]:
+    """Return the panels in the order of the page. With a user's own methods, their comparison precedes the claims."""
+    panels = [plot(data) for plot in COMPARISONS]
+    has_own_methods = any(run.config.get("extension") for run in data.runs)
+    panels.insert(len(panels) if has_own_methods else 1, claims.plot(data))
+    trends = [plot(data) for plot in TRENDS]
+    if not claims.can_show_trends(data):
+        trends = [Panel.empty(panel.name, panel.rows) for panel in trends]
+    return panels + trends + [plot(data) for plot in DETAILS]
 
 
 def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> str:

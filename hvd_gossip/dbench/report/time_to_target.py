@@ -21,7 +21,9 @@ __all__ = ["Arrival", "Target", "arrivals", "duration_of", "leaders", "seconds_t
 
 SLACK = 2
 """Standard deviations over seeds by which a target that follows from the baseline is easier than its worst result."""
+SLOWER = "Clearly slower"
 UNCLEAR = "No clear difference"
+VARIABLE = "Slower on average, but too variable between seeds to be sure"
 UNTIMED = "No time available"
 UNFINISHED = "Not finished"
 TOO_SHORT = "Ended too early to compare (use equal_time)"
@@ -150,8 +152,12 @@ def others_by_verdict(ranked: list[Arrival]) -> dict[str, list[Arrival]]:
     times = time_noise(ranked)
     finals = final_noise([arrival.group for arrival in ranked])
     verdicts: dict[str, list[Arrival]] = {}
-    for other in ranked[1:]:
-        verdicts.setdefault(verdict(ranked[0], other, times, finals), []).append(other)
+    found = [(other, verdict(ranked[0], other, times, finals)) for other in ranked[1:]]
+    clear_seconds = min((other.at_least for other, text in found if text == SLOWER), default=math.inf)
+    for other, text in found:
+        # What takes longer than a clearly slower implementation is not tied with the fastest one.
+        is_behind = text == UNCLEAR and other.at_least > clear_seconds
+        verdicts.setdefault(VARIABLE if is_behind else text, []).append(other)
     return verdicts
 
 
@@ -172,7 +178,7 @@ def sentence(data: ReportData, n: int, ranked: list[Arrival]) -> str:
     if not first.is_complete:
         return f"{start}, no implementation reaches {target.text} with every seed."
     verdicts = others_by_verdict(ranked)
-    is_open = bool(verdicts.keys() & {UNTIMED, UNFINISHED, TOO_SHORT})
+    is_open = bool(verdicts.keys() & {UNTIMED, UNFINISHED, TOO_SHORT, VARIABLE})
     tied = verdicts.pop(UNCLEAR, [])
     parts = describe_tie([first, *tied], target) if tied else describe_first(data, ranked, target, is_open)
     parts[0] = f"{start}, {parts[0]}"
@@ -237,7 +243,7 @@ def verdict(first: Arrival, other: Arrival, times: SeedNoise[Key], finals: SeedN
         return UNTIMED
     is_slower = times.difference(other.group.key, first.group.key).interval.low > 0
     if other.is_complete:
-        return "Clearly slower" if is_slower else UNCLEAR
+        return SLOWER if is_slower else UNCLEAR
     if other.group.unfinished and not is_slower:
         return UNFINISHED
     if other.at_least < 0.9 * first.interval.estimate:

@@ -1,25 +1,35 @@
-"""The examples of the manual's page on extending the package, by the title of their section."""
+"""The extension that the manual builds, and the example methods."""
 
 from __future__ import annotations
 
-import re
-import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-PAGE = Path(__file__).parents[1] / "docs" / "extending.rst"
-EXAMPLE = re.compile(r"\.\. code-block:: python\n\n((?: {4}.*\n|\n)+)")
+from code_blocks import examples
 
+from hvd_gossip.train import extension
 
-def examples() -> dict[str, str]:
-    """Return the Python code of each section that has some."""
-    _, *parts = re.split(r"^(.+)\n-+\n", PAGE.read_text(), flags=re.MULTILINE)
-    sections = zip(parts[::2], parts[1::2], strict=True)
-    return {title: textwrap.dedent(match[1]) for title, text in sections if (match := EXAMPLE.search(text))}
+METHODS = Path(__file__).parents[1] / "mpi_scripts" / "examples" / "methods"
+FILES = ("relay_sgd.py", "deep_squeeze.py", "consensus_control.py")
+SINGLE_NEIGHBORS = [{"algorithm": name, "graph": "binary_tree"} for name in ("clipped", "relay_sgd")]
+"""Methods that see single neighbors, and may be sharded."""
 
 
-def run(title: str, variables: dict[str, Any] | None = None) -> dict[str, Any]:
-    """Run the example of a section, and return its variables together with those that it was given."""
-    variables = {"__name__": "example"} if variables is None else variables
-    exec(compile(examples()[title], title, "exec"), variables)
-    return variables
+def manual_code() -> str:
+    """Return the file that grows on the page."""
+    return "\n\n".join(examples("extending.rst"))
+
+
+@contextmanager
+def registered() -> Iterator[None]:
+    """Register the methods of the manual and of the examples, and afterwards remove all new names."""
+    before = {kind: dict(table) for kind, table in extension.TABLES.items()}
+    for code in (manual_code(), *((METHODS / name).read_text() for name in FILES)):
+        exec(code, {"__name__": "example"})
+    try:
+        yield
+    finally:
+        for kind, table in extension.TABLES.items():
+            table.clear()
+            table.update(before[kind])

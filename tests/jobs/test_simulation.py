@@ -9,12 +9,14 @@ import shlex
 import shutil
 import signal
 import time
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 import yaml
+from extending import METHODS
 from harness import ROOT, SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, records
 
 from hvd_gossip.train import norms
@@ -77,6 +79,28 @@ def compare_records(record: dict, expected: dict) -> None:
     np.testing.assert_allclose(record["accuracy_replicas"], expected["accuracy_replicas"], atol=0.012)
     for probe, expected_probe in zip(record.get("probes", []), expected.get("probes", []), strict=True):
         assert probe == pytest.approx(expected_probe, rel=5e-2, abs=1e-9)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    "method",
+    [
+        ["--algorithm=relay_sgd", "--graph=binary_tree"],
+        ["--algorithm=deep_squeeze:compressor=fp16", "--graph=ring"],
+        ["--algorithm=dpsgd", "--graph=consensus_control:target=10"],
+    ],
+    ids=str,
+)
+def test_the_example_methods_run_alike_and_resume_exactly(train, simulate, tmp_path, method):
+    options = [*method, *SMALL, "--epochs=3", "--extension", METHODS / "extension.py"]
+    for name, command in (("ranks", partial(train, 4)), ("simulated", partial(simulate, "-n", 4))):
+        command(*options, "--run", tmp_path / name).check()
+        uninterrupted = records(tmp_path / name)
+        shutil.rmtree(newest_checkpoint(tmp_path / name))
+        assert "2 of 3 epochs" in command(*options, "--run", tmp_path / name).out
+        assert records(tmp_path / name) == uninterrupted
+    for record, expected in zip(records(tmp_path / "simulated"), records(tmp_path / "ranks"), strict=True):
+        compare_records(record, expected)
 
 
 def test_a_simulation_is_resumed_bit_for_bit(simulate, tmp_path):

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+from extending import METHODS
 from harness import SCRIPTS, SMALL, Job, finish, newest_checkpoint, ranks_of, records, start
 
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS
@@ -45,6 +46,26 @@ def test_survivors_reach_the_minimum_of_their_own_functions(survive, algorithm, 
     check_values(job, 1e-4)
     assert "rank 2 died; training continues with world size 3" in job.err
     assert "rank 0 died; training continues with world size 2" in job.err
+
+
+GATHERING = """
+from hvd_gossip.algorithms import ALGORITHMS, Algorithm
+
+class Gathering(Algorithm):
+    def step(self, x, local, mixer, state):
+        local.update()
+        for own, theirs in zip(x, mixer.neighbor_allgather(x)):
+            own += (mixer.neighbor_weights() * (theirs - own)).sum(dim=0)
+
+ALGORITHMS["gathering"] = Gathering
+"""
+
+
+@pytest.mark.parametrize("algorithm", ["relay_sgd", "gathering"])
+def test_survivors_go_on_with_single_messages(survive, tmp_path, algorithm):
+    (extension := tmp_path / "own.py").write_text((METHODS / "relay_sgd.py").read_text() + GATHERING)
+    job = survive(SCRIPTS / "dies_twice.py", algorithm, "binary_tree", "0", EXTENSION=str(extension)).check()
+    check_values(job, 1e-4)
 
 
 @pytest.mark.sampled(3, shift=1)

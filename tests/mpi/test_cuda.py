@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from extending import SINGLE_NEIGHBORS, registered
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 
@@ -136,6 +137,13 @@ def test_every_algorithm_trains_and_resumes_as_on_cpus(gpu, options):
     else:
         tolerance = 1e-3 if "16" in str(options) else 1e-5
         torch.testing.assert_close(values, train_and_resume("cpu", options), rtol=0, atol=tolerance)
+
+
+@on_two_ranks
+@pytest.mark.parametrize("options", [*SINGLE_NEIGHBORS, {"algorithm": "deep_squeeze", "graph": "ring"}], ids=str)
+def test_algorithms_of_users_train_and_resume_as_on_cpus(gpu, options):
+    with registered():
+        torch.testing.assert_close(train_and_resume(gpu, options), train_and_resume("cpu", options), rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import random
 
 import pytest
 import torch
+from extending import SINGLE_NEIGHBORS, registered
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.collectives import process_set
@@ -43,6 +44,14 @@ def test_the_result_is_that_of_steps_without_gradients(here, graph, batches):
         assert batches[last] == max(batches[: here.size])
         assert count == steps == max(batches[: here.size])
         assert torch.equal(x, expected)
+
+
+@pytest.mark.parametrize("options", SINGLE_NEIGHBORS, ids=str)
+def test_ranks_that_have_joined_send_single_messages(here, options):
+    hvd.init()
+    batches = [5, 9, 7, 2][: here.size]
+    with registered():
+        assert torch.equal(trained(here, batches, True, **options)[0], trained(here, batches, False, **options)[0])
 
 
 @pytest.mark.parametrize("has_thread", [True, False])

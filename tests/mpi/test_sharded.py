@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from extending import SINGLE_NEIGHBORS, registered
 from jobs.scripts.forced_plans import always_delay
 from pretended_gpu import Streams, strict_groups
 from torch import nn
@@ -154,6 +155,17 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
     if sim.feedback:
         assert optimizer.gossip.feedback.gain == pytest.approx(sim.feedback.gain)
         assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
+
+
+@pytest.mark.usefixtures("replicated")
+@pytest.mark.parametrize("options", SINGLE_NEIGHBORS, ids=str)
+def test_an_algorithm_of_a_user_takes_norms_over_all_shards(here, mesh, options):
+    with registered():
+        model, optimizer = distributed(mesh, **options)
+        train(here, model, optimizer, range(8))
+        sim = simulated(here, mesh, "momentum", 8, **options)
+    expected = simulated_values(sim, mesh["replicate"].get_local_rank())
+    torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
 
 
 @pytest.mark.usefixtures("replicated")

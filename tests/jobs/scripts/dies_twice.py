@@ -10,7 +10,9 @@ import sys
 import torch
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.train import extension
 
+extension.load(os.environ.get("EXTENSION"))
 hvd.init(on_failure="continue")
 number, x = hvd.rank(), torch.nn.Parameter(torch.zeros(3))
 optimizer = hvd.DistributedOptimizer(

@@ -118,14 +118,15 @@ class MomentumCorrection:
             if feedback:
                 stepping = np.isin(trained.positions, feedback.updated[index])
                 gains = feedback.gains.values
+                self._updates[index] = feedback.update_of(index)
             else:
                 stepping = trained.has_gradients()
                 gains = [1.0] * sum(len(group["params"]) for group in block.optimizer.param_groups)
-            if index not in self._updates:
-                self._updates[index] = LocalUpdate()
-            update = self._updates[index]
-            update.count_step(trained, stepping)
-            update.prepare_correction(trained, stepping, gains, correction_factors(block.optimizer, share, peak_rates))
+                if index not in self._updates:
+                    self._updates[index] = LocalUpdate()
+                self._updates[index].count_step(trained, stepping)
+            factors = correction_factors(block.optimizer, share, peak_rates)
+            self._updates[index].prepare_correction(trained, stepping, gains, factors)
 
     @torch.no_grad()
     def apply(self, arrived: Collection[int] | None = None) -> None:

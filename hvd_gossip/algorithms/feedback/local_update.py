@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections import ChainMap
 from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from functools import partial
-from itertools import compress, repeat
-from operator import methodcaller
 from typing import Any
 
 import numpy as np
@@ -27,7 +25,7 @@ inflate the momentum, and a warm restart would throw the replicas apart."""
 
 
 class LocalUpdate:
-    """Changes what one optimizer does to its parameters."""
+    """Changes what one optimizer does to its parameters. The gain and the correction share one copy of them."""
 
     def __init__(self) -> None:
         self._copies: dict[int, Tensor] = {}
@@ -40,16 +38,14 @@ class LocalUpdate:
 
     def steps_of(self, trained: Trained, states: Sequence[Mapping[str, Any]]) -> list[float]:
         """Return how many steps the optimizer has taken for each parameter, or 0 if it does not count them."""
-        positions = trained.positions.tolist()
-        steps: list[Any] = list(map(self._device_steps.get, positions, map(methodcaller("get", "step", 0.0), states)))
-        # Fused and capturable optimizers count on the GPU. Reading waits for it, so each count is read only once.
-        counters = list(compress(enumerate(steps), map(isinstance, steps, repeat(Tensor))))
-        examples = {counter.device: counter for _, counter in counters}
-        gpus = {device for device, counter in examples.items() if accelerator.is_on_device(counter)}
-        for index, counter in counters if gpus else ():
-            if counter.device in gpus:
-                steps[index] = self._device_steps[positions[index]] = float(counter)
-        return list(map(float, steps))
+        steps = []
+        for position, state in zip(trained.positions.tolist(), states, strict=True):
+            step = self._device_steps.get(position, state.get("step", 0.0))
+            # Fused and capturable optimizers count on the GPU. Reading waits for it, so each count is read only once.
+            if isinstance(step, Tensor) and accelerator.is_on_device(step):
+                step = self._device_steps[position] = float(step)
+            steps.append(float(step))
+        return steps
 
     def count_step(self, trained: Trained, stepping: Mask) -> None:
         """Note that the optimizer has updated the selected parameters."""
@@ -183,11 +179,11 @@ class LocalUpdate:
 def momenta_of(trained: Trained, states: Sequence[Mapping[str, Any]]) -> tuple[TensorList, TensorList, Mask]:
     """Return the momenta, the second moments by whose roots a step divides them, and which can be corrected."""
     if not isinstance(trained.optimizer, optimizer_kinds.ADAM):
-        buffers = map(methodcaller("get", "momentum_buffer"), states)
+        buffers = [state.get("momentum_buffer") for state in states]
         momenta = TensorList([None if buffer is None or buffer.is_sparse else buffer for buffer in buffers])
         return momenta, missing_tensors(len(states)), momenta.forms.is_present
     momenta = trained.read_state(states, "exp_avg")
-    squares = list(map(methodcaller("get", "exp_avg_sq"), states))
+    squares = [state.get("exp_avg_sq") for state in states]
     for index in trained.with_option("amsgrad"):
         squares[index] = states[index]["max_exp_avg_sq"] if squares[index] is not None else None
     moments = trained.read("exp_avg_sq", squares)

@@ -184,7 +184,8 @@ class Feedback:
         floors = Floors.build(blocks[0], self.gains.values, self.state.step, self.size)
         self.second_moments.share(blocks, self._mixer, floors, delays, skips)
 
-    def _update_of(self, block: int) -> LocalUpdate:
+    def update_of(self, block: int) -> LocalUpdate:
+        """Return what changes the update of the optimizer with this number."""
         if block not in self._updates:
             self._updates[block] = LocalUpdate()
         return self._updates[block]
@@ -208,7 +209,7 @@ class Feedback:
         if trained and self.is_measured:
             self._begin_sample(block, trained, skips)
         if optimizer_kinds.normalizes(trained.optimizer):
-            self._update_of(block).begin(trained, stepping, self.gains.values)
+            self.update_of(block).begin(trained, stepping, self.gains.values)
         elif self._clipping_gain > 1 and True in stepping:
             # Scaling the update instead would scale the weight decay too.
             gradients: list[Any] = [parameter.grad for parameter in trained.parameters.select(stepping)]
@@ -232,7 +233,7 @@ class Feedback:
     def _momenta(self, block: int, trained: Trained) -> Momenta:
         """Return Adam's momenta before this step."""
         states = trained.states()
-        steps = self._update_of(block).steps_of(trained, states)
+        steps = self.update_of(block).steps_of(trained, states)
         biases = trained.by_step(lambda group, step: 1 - float(group["betas"][0]) ** max(1, step), steps)
         return Momenta(trained.read_state(states, "exp_avg"), biases.tolist())
 
@@ -244,7 +245,7 @@ class Feedback:
         self._lists.pop(block, None)
         # A custom optimizer may have assigned to `data`.
         trained.parameters = trained.parameters.current()
-        update = self._update_of(block)
+        update = self.update_of(block)
         update.count_step(trained, stepping)
         update.apply_gain(trained)
         self.second_moments.after_update(block)

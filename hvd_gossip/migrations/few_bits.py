@@ -6,13 +6,13 @@ A block of 64 values was stored as its codes, followed by a word of 16 bits. For
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
-__all__ = ["upgrade_squares"]
+__all__ = ["has_delayed_squares", "upgrade_squares"]
 
 
 def unpack_codes(part: Tensor, bits: int) -> Tensor:
@@ -23,10 +23,21 @@ def words_of(blocks: Tensor) -> Tensor:
     return blocks[:, -2:-1] | blocks[:, -1:] << 8
 
 
-def upgrade_squares(state: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Return the delayed squares in a state of shared second moments, if any. Those of earlier formats are unpacked."""
-    if not state:
-        return None
+def has_delayed_squares(state: Mapping[str, Any] | None) -> bool:
+    """Return whether a state of shared second moments, in any format, holds a mean that was under way."""
+    return bool(state and (state.get("delayed") or "packed" in state))
+
+
+def upgrade_squares(state: Mapping[str, Any] | None, pack: Callable[[Tensor], Tensor]) -> Mapping[str, Any] | None:
+    """Return the delayed squares in such a state, if any. `pack` turns plain squares into today's format."""
+    delayed = read_squares(state) if state else None
+    if delayed and delayed["own"].is_floating_point():
+        return {**delayed, "own": pack(delayed["own"])}
+    return delayed
+
+
+def read_squares(state: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return the delayed squares, which are unpacked if they have an earlier format."""
     if "format" not in state:
         squares = unpack_squares(state["packed"].cpu(), state.get("bits", 2))
         return {"positions": list(state["positions"]), "own": squares}

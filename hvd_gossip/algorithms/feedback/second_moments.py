@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
-from operator import methodcaller
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -253,9 +252,8 @@ class SecondMoments:
         if self.delayed and self.delayed.work:
             self.delayed.work.discard()
         self.delayed = None
-        if delayed := upgrade_squares(state):
-            own = delayed["own"]
-            self.delayed = Delayed(delayed["positions"], pack_again(own) if own.is_floating_point() else own)
+        if delayed := upgrade_squares(state, pack_values):
+            self.delayed = Delayed(delayed["positions"], delayed["own"])
 
 
 @torch.no_grad()
@@ -286,8 +284,8 @@ def remove_gains(optimizers: Sequence[Block], feedback: Mapping[str, Any]) -> No
                     state[name].div_(gain**2)
 
 
-def pack_again(squares: Tensor) -> Tensor:
-    """Pack the squares that a checkpoint of an earlier format holds."""
+def pack_values(squares: Tensor) -> Tensor:
+    """Pack a vector of squares, or one for each replica."""
     roots = torch.atleast_2d(squares.sqrt())
     packed = roots.new_empty(len(roots), SQUARE_BYTES * count_blocks(roots.shape[1]), dtype=torch.uint8)
     few_bits.pack_matrix_squares(roots, packed)
@@ -358,7 +356,7 @@ def by_step(
 ) -> np.ndarray:
     """Return the decay or the weight of each second moment. Only Adafactor needs its counts of steps for that."""
     if isinstance(trained.optimizer, torch.optim.Adafactor):
-        return trained.by_step(option, list(map(float, map(methodcaller("get", "step", 0.0), states))))
+        return trained.by_step(option, [float(state.get("step", 0.0)) for state in states])
     return trained.by_group(lambda group: float(option(group, 0.0)))
 
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
-from itertools import compress, count, repeat
-from operator import attrgetter, eq, not_, or_
 from typing import NamedTuple
 
 import torch
@@ -57,33 +54,28 @@ def plain_copy(tensor: Tensor) -> Tensor:
 
 def take_fingerprints(tensors: Sequence[Tensor | None]) -> Fingerprints:
     """Return a fingerprint of each tensor, with one kernel call per device and dtype. All kernels give the same one."""
-    indices = [index for index, tensor in enumerate(tensors) if tensor is not None]
-    values = [t if t.layout is torch.strided else t.detach().to_dense() for t in tensors if t is not None]
-    for place in compress(count(), map(or_, map(Tensor.is_conj, values), map(Tensor.is_neg, values))):
-        values[place] = values[place].detach().resolve_conj().resolve_neg()
-
-    # A transposed matrix has the same memory, so the strides have to count too.
-    seeds = [0] * len(values)
-    strided = list(compress(count(), map(not_, map(Tensor.is_contiguous, values))))
-    for place, strides in zip(strided, map(Tensor.stride, map(values.__getitem__, strided)), strict=True):
-        if has_no_gaps(values[place].shape, strides):
-            seeds[place] = seed_of(strides)
-        else:
-            values[place] = plain_copy(values[place])
-
-    # The number of a device is much faster to compare than the device.
-    kinds = list(zip(map(Tensor.get_device, values), map(attrgetter("dtype"), values), strict=True))
+    kinds = defaultdict[tuple[int, torch.dtype], list[tuple[int, Tensor, int]]](list)
+    for index, tensor in enumerate(tensors):
+        if tensor is None:
+            continue
+        if tensor.layout is not torch.strided:
+            tensor = tensor.detach().to_dense()
+        if tensor.is_conj() or tensor.is_neg():
+            tensor = tensor.detach().resolve_conj().resolve_neg()
+        seed = 0
+        if not tensor.is_contiguous():
+            if has_no_gaps(tensor.shape, tensor.stride()):
+                # A transposed matrix has the same memory, so the strides have to count too.
+                seed = 1 + hash(tensor.stride()) % 2**32
+            else:
+                tensor = plain_copy(tensor)
+        # The number of a device is much faster to compare than the device.
+        kinds[tensor.get_device(), tensor.dtype].append((index, tensor, seed))
     batches = []
-    for kind in dict.fromkeys(kinds):
-        is_of_kind = list(map(eq, kinds, repeat(kind)))
-        numbers = fingerprint(list(compress(values, is_of_kind)), list(compress(seeds, is_of_kind)))
-        batches.append((list(compress(indices, is_of_kind)), numbers))
+    for members in kinds.values():
+        indices, values, seeds = zip(*members, strict=True)
+        batches.append((list(indices), fingerprint(values, seeds)))
     return Fingerprints(len(tensors), batches)
-
-
-@lru_cache(maxsize=1024)
-def seed_of(strides: tuple[int, ...]) -> int:
-    return 1 + hash(strides) % 2**32
 
 
 def read_fingerprints(*taken: Fingerprints) -> list[int]:

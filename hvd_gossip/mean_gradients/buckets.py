@@ -1,7 +1,7 @@
 """Cuts gradients into buckets, which are flat copies that are made and written back in bulk.
 
-The place of each gradient is planned once. A step then hands whole lists of tensors to `map` and to PyTorch's
-`_foreach` operators, and handles a gradient on its own only if it is stored differently from the plan.
+The place of each gradient is planned once. A step then hands whole lists of tensors to PyTorch's `_foreach`
+operators, and copies a gradient on its own only if it is stored differently from the plan.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from functools import partial
-from itertools import compress, count, pairwise, repeat, starmap
-from operator import attrgetter, eq, ne
+from itertools import pairwise
 from typing import NamedTuple
 
 import torch
@@ -31,9 +30,6 @@ PEERS_PER_SCALE = 8
 MAX_SCALE = 4
 MIN_DIRECT_LENGTH = 1 << 17
 """Copying this many values takes a CPU about as long as one more call of a kernel."""
-
-UNPLANNED = torch.empty(0, dtype=torch.bool, device="cpu")
-"""Stands in for a gradient that is missing or is not a plain tensor. No parameter has its dtype."""
 
 
 def scale_for(peers: int, is_nccl: bool = False) -> int:
@@ -165,8 +161,7 @@ class Buckets:
 
     def fit(self, indices: Sequence[int]) -> bool:
         """Return whether some parameters still have their planned shapes, dtypes and devices."""
-        kinds = map(kind_of, map(self.parameters.__getitem__, indices))
-        return all(map(eq, kinds, map(self._kinds.__getitem__, indices)))
+        return all(kind_of(self.parameters[index]) == self._kinds[index] for index in indices)
 
     def memory_for(self, bucket: Bucket) -> Tensor:
         """Return a vector for the real numbers of a bucket.
@@ -191,7 +186,8 @@ class Buckets:
             dtype, _ = self._layout.kinds[bucket.buffer]
             with torch.inference_mode(False):
                 # Views of the vector itself would keep it alive.
-                self._views[key] = list(starmap(memory.data.view(dtype).as_strided, bucket.places))
+                values = memory.data.view(dtype)
+                self._views[key] = [values.as_strided(*place) for place in bucket.places]
             weakref.finalize(memory, self._views.pop, key).atexit = False
         return self._views[key]
 
@@ -237,18 +233,15 @@ class Buckets:
 
     def find_unplanned(self, indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[int]:
         """Return the places in the list of the gradients that are missing, or not stored like those of `allocators`."""
-        tensors = [g if type(g) is Tensor and g.layout is torch.strided else UNPLANNED for g in gradients]
-        forms = list(
-            zip(
-                map(attrgetter("dtype"), tensors),
-                map(Tensor.stride, tensors),
-                map(Tensor.is_neg, tensors),
-                map(Tensor.is_conj, tensors) if self._is_complex else repeat(False),
-                strict=False,
-            )
-        )
-        places = compress(count(), map(ne, forms, map(self._forms.__getitem__, indices)))
-        return [at for at in places if tensors[at] is UNPLANNED or not self._accept(indices[at], forms[at])]
+        places = []
+        for place, (index, gradient) in enumerate(zip(indices, gradients, strict=True)):
+            if type(gradient) is not Tensor or gradient.layout is not torch.strided:
+                places.append(place)
+                continue
+            form = (gradient.dtype, gradient.stride(), gradient.is_neg(), self._is_complex and gradient.is_conj())
+            if form != self._forms[index] and not self._accept(index, form):
+                places.append(place)
+        return places
 
     def _accept(self, index: int, form: tuple[torch.dtype, tuple[int, ...], bool, bool]) -> bool:
         """Return whether a form differs only in the strides of dimensions of size 1, and then expect it from now on."""
@@ -320,16 +313,15 @@ class Destination:
 
     def close(self) -> None:
         """Give the parameters the gradients that could not be written in place."""
-        parameters = [self._receivers[index] for index in self._new]
-        have_strides = map(eq, map(Tensor.stride, parameters), map(Tensor.stride, self._new.values()))
-        for (index, mean), parameter, has_strides in zip(self._new.items(), parameters, have_strides, strict=True):
+        for index, mean in self._new.items():
+            parameter = self._receivers[index]
             gradient = parameter.grad
             if not self._is_dense[index]:
                 parameter.grad = mean.to_sparse(1)
             elif gradient is not None and is_packed(gradient):
                 # Scripts and CUDA graphs may hold this tensor.
                 gradient.data.copy_(mean)
-            elif has_strides:
+            elif parameter.stride() == mean.stride():
                 parameter.grad = mean
             else:
                 parameter.grad = torch.empty_like(parameter).copy_(mean)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import compress, count
-from operator import eq, ne
 
 import torch
 from torch import Tensor
@@ -103,8 +101,7 @@ class FlatParameters(Claim):
 
     def _find_fitting(self, indices: list[int]) -> list[int]:
         """Return those of some parameters that still have the shape, the dtype and the device of their slots."""
-        kinds = map(kind_of, map(self.parameters.__getitem__, indices))
-        return list(compress(indices, map(eq, kinds, map(self._kinds.__getitem__, indices))))
+        return [index for index in indices if kind_of(self.parameters[index]) == self._kinds[index]]
 
     def _is_taken(self, index: int) -> bool:
         """Return whether a script still has the slot of a parameter that is outside, as after `old = p.data`."""
@@ -260,12 +257,10 @@ class FlatGradients:
                 views[place].zero_()
             elif gradient.is_sparse:
                 views[place].copy_(gradient.to_dense())
-            else:
+            elif gradient.data_ptr() != views[place].data_ptr():
                 dense[place] = gradient
-        targets = [views[place] for place in dense]
-        are_apart = list(map(ne, map(Tensor.data_ptr, targets), map(Tensor.data_ptr, dense.values())))
-        if any(are_apart):
-            torch._foreach_copy_(list(compress(targets, are_apart)), list(compress(dense.values(), are_apart)))
+        if dense:
+            torch._foreach_copy_([views[place] for place in dense], list(dense.values()))
 
     def scatter(self, shared: bool = True) -> None:
         """Give every parameter its exchanged gradient; rows that are zero everywhere leave a sparse one.
@@ -277,10 +272,11 @@ class FlatGradients:
         for index, members in enumerate(self._layout.members):
             parameters = [self.parameters[i] for i in members]
             # `module.to` replaces the data of the very tensor that a parameter has as its gradient.
-            views = list(map(Tensor.detach, [self._views[i] for i in members]))
-            for place in compress(count(), map(ne, map(Tensor.stride, parameters), map(Tensor.stride, views))):
-                # Fused optimizers expect the memory format that a script has given the parameter since.
-                views[place] = torch.empty_like(parameters[place]).copy_(views[place])
+            views = [self._views[i].detach() for i in members]
+            for place, parameter in enumerate(parameters):
+                if parameter.stride() != views[place].stride():
+                    # Fused optimizers expect the memory format that a script has given the parameter since.
+                    views[place] = torch.empty_like(parameter).copy_(views[place])
             for parameter, view, (present, sparse) in zip(parameters, views, self._read_flags(index), strict=True):
                 present = present or (not shared and bool(view.any()))
                 parameter.grad = (view.to_sparse(1) if sparse else view) if present else None

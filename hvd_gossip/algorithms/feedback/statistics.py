@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache
-from operator import add, methodcaller
 from typing import NamedTuple
 
 import numpy as np
@@ -175,18 +174,14 @@ def take(tensors: TensorList, coordinates: Sequence[slice], rows: int, like: Ten
     """
     matrices = tensors.as_matrices(rows)
     forms = matrices.forms
-    sources = list(matrices.tensors)
-    sizes = [(rows, (where.stop - where.start - 1) // where.step + 1) for where in coordinates]
     row_strides = (forms.row_bytes // forms.itemsizes).tolist()
-    strides = [(row_stride, where.step) for row_stride, where in zip(row_strides, coordinates, strict=True)]
-    starts = [where.start for where in coordinates]
-    zero = like.new_zeros(1) if forms.missing else None
-    for index in forms.missing:
-        sources[index] = zero
-        strides[index] = (0, 0)
-        starts[index] = 0
-    offsets = map(add, map(Tensor.storage_offset, sources), starts)
-    parts = list(map(Tensor.as_strided, sources, sizes, strides, offsets))
+    parts = []
+    for matrix, row_stride, where in zip(matrices.tensors, row_strides, coordinates, strict=True):
+        size = (rows, (where.stop - where.start - 1) // where.step + 1)
+        if matrix is None:
+            parts.append(like.new_zeros(size))
+        else:
+            parts.append(matrix.as_strided(size, (row_stride, where.step), matrix.storage_offset() + where.start))
     if forms.missing or len(forms.by_kind) > 1:
-        parts = list(map(methodcaller("to", like), parts))
+        parts = [part.to(like) for part in parts]
     return torch.cat(parts, dim=1).to(like)

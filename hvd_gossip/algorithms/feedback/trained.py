@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
-from itertools import chain, repeat
-from operator import methodcaller
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -63,7 +62,7 @@ class Trained:
 
     def whole_lengths(self) -> tuple[int, ...]:
         """Return the number of real values that each parameter has in one whole replica."""
-        numels = map(methodcaller("numel"), wholes_of(self.parameters.tensors))
+        numels = [whole.numel() for whole in wholes_of(self.parameters.tensors)]
         pairs = zip(numels, self.parameters.forms.kinds, strict=True)
         return tuple([numel * (2 if dtype.is_complex else 1) // self.rows for numel, (dtype, _) in pairs])
 
@@ -77,11 +76,11 @@ class Trained:
         # Looking up a tensor would call its `__hash__`, which is written in Python.
         state = self.optimizer.state
         by_id = dict(zip(map(id, state), state.values(), strict=True))
-        return list(map(by_id.get, self.ids, repeat({})))
+        return [by_id.get(key, {}) for key in self.ids]
 
     def read_state(self, states: Sequence[Mapping[str, Any]], name: str) -> TensorList:
         """Return one tensor of each state, or None where it is missing."""
-        return self.read(name, list(map(methodcaller("get", name), states)))
+        return self.read(name, [state.get(name) for state in states])
 
     def by_group(self, option: Callable[[Group], Any]) -> np.ndarray:
         """Return a number for each parameter, which is computed once for each group."""
@@ -89,7 +88,7 @@ class Trained:
 
     def with_option(self, name: str) -> list[int]:
         """Return the indices of the parameters whose group has enabled an option."""
-        is_enabled = list(map(methodcaller("get", name), self.optimizer.param_groups))
+        is_enabled = [group.get(name) for group in self.optimizer.param_groups]
         return indices_of(np.array(is_enabled, bool)[self.groups]) if any(is_enabled) else []
 
     def by_step(self, option: Callable[[Group, float], float], steps: Sequence[float]) -> np.ndarray:
@@ -97,7 +96,7 @@ class Trained:
         groups = self.optimizer.param_groups
         keys = list(zip(self.groups.tolist(), steps, strict=True))
         numbers = {(index, step): option(groups[index], step) for index, step in set(keys)}
-        return np.array(list(map(numbers.get, keys)), float)
+        return np.array([numbers[key] for key in keys], float)
 
     def has_gradients(self) -> Mask:
         """Return which parameters have a gradient."""
@@ -158,4 +157,4 @@ def whole_of(parameter: Tensor) -> Tensor:
 
 def wholes_of(parameters: Sequence[Tensor]) -> list[Tensor]:
     """Return `whole_of` for each parameter."""
-    return list(map(getattr, parameters, repeat("whole"), parameters))
+    return [getattr(parameter, "whole", parameter) for parameter in parameters]

@@ -1,4 +1,4 @@
-"""Lists of tensors as NumPy columns, so that a step runs no Python code per tensor.
+"""Lists of tensors as NumPy columns, so that one call of a kernel handles all of them.
 
 Addresses, dtypes, shapes and strides are read in bulk. Everything that follows from the last three is computed once and
 cached by their values. The caches hold no tensors, and cannot become stale.
@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import compress
-from operator import attrgetter, is_
+from operator import is_
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -126,9 +126,9 @@ class TensorList:
         self._addresses = list(map(Tensor.data_ptr, self._filled))
         self.addresses = np.array(self._addresses, np.int64)
         self.forms = forms_of(
-            tuple(map(attrgetter("dtype"), self._filled)),
-            tuple(map(attrgetter("device"), self._filled)),
-            tuple(map(attrgetter("shape"), self._filled)),
+            tuple([tensor.dtype for tensor in self._filled]),
+            tuple([tensor.device for tensor in self._filled]),
+            tuple([tensor.shape for tensor in self._filled]),
             tuple(map(Tensor.stride, self._filled)),
         )
         self.column = Column(self.addresses, self.forms.row_bytes)

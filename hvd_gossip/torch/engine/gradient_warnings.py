@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from operator import attrgetter
 
 import torch.distributed as dist
 from torch import Tensor
@@ -190,9 +189,7 @@ class GradientWarnings:
 
 def versions_of(parameters: Iterable[Tensor]) -> Versions:
     """Return what `have_changed` compares the gradients with."""
-    with_gradient = [parameter for parameter in parameters if parameter.grad is not None]
-    gradients = list(map(attrgetter("grad"), with_gradient))
-    return list(zip(with_gradient, map(id, gradients), map(version_of, gradients), strict=True))
+    return [(p, id(gradient), version_of(gradient)) for p in parameters if (gradient := p.grad) is not None]
 
 
 def have_changed(versions: Versions) -> bool:

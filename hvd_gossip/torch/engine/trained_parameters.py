@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import chain
-from operator import attrgetter, itemgetter
 from typing import Any
 
 import torch
@@ -15,8 +13,7 @@ __all__ = ["TrainedParameters", "parameter_keys", "parameters_of"]
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
     """Return all parameters of an optimizer, each once. The index of a parameter in this list is its *position*."""
-    parameters = list(chain.from_iterable(map(itemgetter("params"), optimizer.param_groups)))
-    return list(dict(zip(map(id, parameters), parameters, strict=True)).values())
+    return list({id(p): p for group in optimizer.param_groups for p in group["params"]}.values())
 
 
 def parameter_keys(state_dict: Mapping[str, Any]) -> list[Any]:
@@ -50,7 +47,7 @@ class TrainedParameters:
     def find(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
         """Return the parameters that the next step averages."""
         parameters = parameters_of(optimizer)
-        if all(map(attrgetter("requires_grad"), parameters)):
+        if all(parameter.requires_grad for parameter in parameters):
             return parameters
         positions = self.unaveraged.keys() | self._find_updated(parameters)
         return [parameter for position, parameter in enumerate(parameters) if position in positions]
@@ -71,7 +68,7 @@ class TrainedParameters:
     def begin_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Remember which parameters this step updates."""
         parameters = parameters_of(optimizer)
-        if all(map(attrgetter("requires_grad"), parameters)):
+        if all(parameter.requires_grad for parameter in parameters):
             self._updated = list(range(len(parameters)))
             self._updated_while_frozen = []
         else:

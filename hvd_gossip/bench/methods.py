@@ -179,7 +179,7 @@ def gossip(
         optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     optimizer.set_epoch(0)
     runner = optimizer.gossip
-    runner.names_method = False
+    runner.methods.prints_name = False
     runner.reports_payoff = False
     runner.monitor.remedies = {}
     if not runner.requested_algorithm.asynchronous:

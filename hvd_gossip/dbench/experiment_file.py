@@ -146,7 +146,7 @@ def read_label(entry: str, value: Any) -> str:
 
 def read_search(entry: str, values: Any) -> dict[str, list[Any]]:
     """Return the values of each searched option, by its dotted name."""
-    given = {}
+    given: dict[str, Any] = {}
     for name, value in as_mapping(entry, values).items():
         given |= {f"{name}.{key}": value[key] for key in value} if isinstance(value, dict) else {str(name): value}
     try:

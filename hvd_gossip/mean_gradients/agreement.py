@@ -11,7 +11,6 @@ A mean that is taken only to read a norm is *tentative*. If more gradients follo
 from __future__ import annotations
 
 import time
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
@@ -23,7 +22,7 @@ from torch import Tensor
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.bit_vote import Vote
+from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.compression.fingerprints import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.exchange import RankNetwork
@@ -319,13 +318,12 @@ class Agreement:
             self.reducer.rounds.rest()
             self._ranks.wait(vote.is_done, f"average its gradients ({call.name})")
             self._traffic.waited += time.perf_counter() - begin
-            anyone, differ, kinds = vote.result()
-            tally = Tally(Flags(**anyone), **differ, kinds=kinds, checksum=zlib.crc32(vote.message.tobytes()))
+            tally = Tally(Flags(**vote.flags()), **vote.differences(), kinds=vote.bits(), checksum=vote.checksum())
             self._act(tally, is_waiting=not may_leave(tally, call.intent))
             self.reducer.forget_writes()
         return tally
 
-    def _vote(self, call: Call, step: Step) -> Vote:
+    def _vote(self, call: Call, step: Step) -> Header:
         kinds = self.reducer.kinds()
         if not any(kinds):
             # `model.zero_grad()` does not tell the optimizer.
@@ -358,7 +356,7 @@ class Agreement:
             "clipping_differs": step.clipping.is_mean if step.clipping else None,
         }
         self._has_discarded = False
-        vote = Vote(self._ranks, flags._asdict(), numbers, kinds)
+        vote = Header(self._ranks, flags._asdict(), numbers, kinds)
         self._traffic.count_allreduce(torch.from_numpy(vote.message), self._ranks.size)
         return vote
 

@@ -10,8 +10,6 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import compress
-from operator import eq
 
 import torch
 from torch import Tensor
@@ -21,8 +19,8 @@ from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.horovod_rounds import HorovodRounds
 from hvd_gossip.mean_gradients.reducer import Receiver, Reducer
@@ -109,7 +107,7 @@ class Baseline(ABC):
             reducer.commit(kinds, 0, self._ranks, self._factor)
         reducer.check_edits(may_edit)
         gradients = self._dense_gradients(range(len(self._parameters)))
-        self._means = dict(zip(gradients, map(Tensor.detach, gradients.values()), strict=True))
+        self._means = {index: gradient.detach() for index, gradient in gradients.items()}
         return extremes(means), overflow
 
     def _dense_gradients(self, indices: Iterable[int]) -> dict[int, Tensor]:
@@ -119,9 +117,8 @@ class Baseline(ABC):
     def _forget_replaced_means(self) -> None:
         """Keep only the means whose memory is still that of the gradient, as with `set_to_none=False`."""
         gradients = self._dense_gradients(self._means)
-        means = [self._means[index] for index in gradients]
-        are_kept = map(eq, map(Tensor.data_ptr, gradients.values()), map(Tensor.data_ptr, means))
-        self._means = dict(compress(zip(gradients, means, strict=True), are_kept))
+        means = self._means
+        self._means = {i: means[i] for i, gradient in gradients.items() if gradient.data_ptr() == means[i].data_ptr()}
 
     def _release_gradients(self) -> None:
         """Let the mean go into new tensors, since a script may have kept its local gradients or assigned its own."""
@@ -171,12 +168,11 @@ class ThreadBaseline(Baseline):
         self._reducer = Reducer(world, dict(enumerate(parameters)), network, rounds, THREAD_PART)
 
     def _vote(self, is_outdated: bool, flags: Sequence[bool]) -> tuple[bool, list[bool]]:
-        vote = Vote(self._ranks, {"is_outdated": is_outdated}, {}, flags)
+        vote = Header(self._ranks, {"is_outdated": is_outdated}, {}, flags)
         self._network.traffic.count_allreduce(torch.from_numpy(vote.message), self._ranks.size)
         self._reducer.rounds.rest()
         self._ranks.wait(vote.is_done, "average its gradients (optimizer.step)")
-        anyone, _, flags = vote.result()
-        return anyone["is_outdated"], flags
+        return vote.any("is_outdated"), vote.bits()
 
     def close(self) -> None:
         self._reducer.rounds.close()

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from functools import partial
-from itertools import repeat
 from typing import NamedTuple
 
 import numpy as np
@@ -26,7 +24,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.mean_gradients.buckets import Buckets
-from hvd_gossip.mean_gradients.reducer import is_sampled
+from hvd_gossip.mean_gradients.edits import is_checked
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import version_of
 
@@ -117,15 +115,20 @@ class EditCheck:
             self._edited = set()
 
     @torch.no_grad()
-    def watch(self, has_fingerprints: bool) -> None:
-        """Sample the gradients after a backward pass. `has_fingerprints` says that the reducer notices every change."""
+    def watch(self, has_fingerprints: bool, is_due: bool = False) -> None:
+        """Sample the gradients after a backward pass.
+
+        Args:
+            has_fingerprints: Whether the reducer notices every change.
+            is_due: Whether to compare values in main memory even if no version counter changes.
+        """
         self.forget()
         # This fails if parameters have been resized or moved. The step then replaces the buckets and this object.
         with suppress(RuntimeError):
             self._before = self._take(self._find_peaks())
         # Reading a sample waits for a GPU. Versions cost no wait, and also show a clamp that has changed nothing yet.
-        self._samples_again = not has_fingerprints and (self._is_on_host or bool(self._edited))
-        if self._edited or is_sampled(self._steps) or not (has_fingerprints or self._samples_again):
+        self._samples_again = not has_fingerprints and ((is_due and self._is_on_host) or bool(self._edited))
+        if self._edited or is_checked(self._steps) or not has_fingerprints:
             self._versions = self._read_versions()
 
     def look(self, changed: Iterable[int]) -> None:
@@ -248,9 +251,7 @@ class EditCheck:
         return self._buckets.parameters[indices[0]] if len(indices) else None
 
     def _read_versions(self) -> set[tuple[int, int, int]]:
-        indices = [index for index, parameter in self._versioned if parameter.grad is not None]
-        gradients = [gradient for _, parameter in self._versioned if (gradient := parameter.grad) is not None]
-        return set(zip(indices, map(id, gradients), map(version_of, gradients), strict=True))
+        return {(index, id(grad), version_of(grad)) for index, p in self._versioned if (grad := p.grad) is not None}
 
     def _dense_gradients(self, indices: Iterable[int]) -> tuple[dict[int, Tensor], list[int]]:
         """Return the dense gradients in the order of the buckets, and the indices of the sparse ones."""
@@ -266,14 +267,9 @@ class EditCheck:
                 gradients[index] = buckets.in_order(index, gradients[index])
         return gradients, sparse
 
-    def _flatten(self, gradients: Mapping[int, Tensor], indices: list[int]) -> Iterable[Tensor]:
-        shapes = [(self._sizes[index],) for index in indices]
-        return map(Tensor.as_strided, map(gradients.__getitem__, indices), shapes, repeat((1,)))
-
     def _find_peaks(self) -> dict[int, Tensor]:
         gradients, _ = self._dense_gradients(self._edited)
-        magnitudes = map(Tensor.abs, self._flatten(gradients, list(gradients)))
-        return dict(zip(gradients, map(partial(torch.argmax, dim=0, keepdim=True), magnitudes), strict=True))
+        return {index: flatten(gradient).abs().argmax(0, keepdim=True) for index, gradient in gradients.items()}
 
     @torch.no_grad()
     def _take(self, peaks: Mapping[int, Tensor]) -> Sample:
@@ -287,13 +283,11 @@ class EditCheck:
                 continue
             entries = [gradients[index] for index in copied]
             if viewed:
-                shapes = zip(self._lengths[viewed].tolist())
-                strides = zip(strides_for(self._longest_strides[viewed], self._steps).tolist())
-                entries += map(Tensor.as_strided, map(gradients.__getitem__, viewed), shapes, strides)
-            if peaks:
-                with_peak = [index for index in indices if index in peaks]
-                positions = map(peaks.__getitem__, with_peak)
-                entries += map(Tensor.index_select, self._flatten(gradients, with_peak), repeat(0), positions)
+                lengths = self._lengths[viewed].tolist()
+                strides = strides_for(self._longest_strides[viewed], self._steps).tolist()
+                for index, length, stride in zip(viewed, lengths, strides, strict=True):
+                    entries.append(gradients[index].as_strided((length,), (stride,)))
+            entries += [flatten(gradients[index]).index_select(0, peaks[index]) for index in indices if index in peaks]
             sample.indices.append(indices)
             sample.vectors.append(torch.cat(entries))
         return sample
@@ -312,6 +306,11 @@ class EditCheck:
             rows[owners, columns] = values[ends[places] - lengths[owners] + columns * strides[owners]]
             rows[[index for index in indices if index in sample.peaks], LENGTH] = values[ends[-1] :]
         return rows
+
+
+def flatten(gradient: Tensor) -> Tensor:
+    """Return the entries of a gradient without gaps, in the order of its memory."""
+    return gradient.as_strided((gradient.numel(),), (1,))
 
 
 def strides_for(longest: np.ndarray, step: int) -> np.ndarray:

@@ -8,7 +8,17 @@ from torch import Tensor
 
 from hvd_gossip.compression.fingerprints import Fingerprints, read_fingerprints, take_fingerprints
 
-__all__ = ["WatchedGradients"]
+__all__ = ["CHECKED_EVERY", "WatchedGradients", "is_checked"]
+
+CHECKED_EVERY = 64
+
+
+def is_checked(step: int) -> bool:
+    """Return whether a step compares values, to find the writes that PyTorch's version counters miss.
+
+    This is the schedule of the checks whose only outcome is an error or a repair. It is densest in the first steps.
+    """
+    return step.bit_count() <= 1 or step % CHECKED_EVERY == 0
 
 
 class WatchedGradients:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import filterfalse
 from typing import Any, Protocol
 
 import numpy as np
@@ -21,16 +20,15 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Bucket, Buckets, Destination, scale_for
-from hvd_gossip.mean_gradients.edits import WatchedGradients
+from hvd_gossip.mean_gradients.edits import WatchedGradients, is_checked
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 
-__all__ = ["Receiver", "Reducer", "is_sampled"]
+__all__ = ["Receiver", "Reducer"]
 
 BUCKET_PART = 0.2
 """The part of the gradients in a bucket. The last one travels after the backward pass."""
 MAX_PAUSE = 256
 """The most rounds without overlap after one that had to be repeated."""
-SAMPLED_EVERY = 64
 REORDERED_EVERY = 128
 """After so many rounds, and after the first, the buckets are sorted by the order in which they were filled."""
 
@@ -150,7 +148,7 @@ class Reducer[SenderT: Sender]:
 
     def end_pass(self) -> None:
         """Take the fingerprints of the final gradients if this round is a spot check without overlap."""
-        if not self._overlaps and is_sampled(self._round_count):
+        if not self._overlaps and is_checked(self._round_count):
             self._watched.add(self._complete)
 
     def _may_overlap(self) -> bool:
@@ -163,7 +161,7 @@ class Reducer[SenderT: Sender]:
             return
         members = []
         while bucket := self.rounds.next_bucket:
-            self._missing = dict.fromkeys(filterfalse(self._complete.__contains__, bucket.members))
+            self._missing = {member: None for member in bucket.members if member not in self._complete}
             if self._missing or not self.buckets.fit(bucket.members):
                 break
             self.rounds.send_next()
@@ -383,11 +381,6 @@ class Reducer[SenderT: Sender]:
             self._age = state["age"]
             for mean, entry in zip(self._means, state["buckets"], strict=True):
                 mean.load_state_dict(entry, is_own=list(state["rank"]) == self._place)
-
-
-def is_sampled(round_count: int) -> bool:
-    """Return whether a round without overlap takes fingerprints to look for edits. That costs two passes."""
-    return round_count.bit_count() <= 1 or round_count % SAMPLED_EVERY == 0
 
 
 def first_tag(means: Sequence[Tensor]) -> int | None:

@@ -20,7 +20,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.bit_vote import Vote
+from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.comm.transport.torch_group import is_only_group
 from hvd_gossip.mean_gradients.buckets import Bucket, Buckets
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
@@ -105,7 +105,7 @@ class Rounds:
         self.is_open = True
 
     def _cast_vote(self, tag: int | None, leaves: bool) -> None:
-        self._vote = Vote(self._ranks, {"leaves": leaves, "lacks sizes": tag is None}, {"sizes": tag})
+        self._vote = Header(self._ranks, {"leaves": leaves, "lacks sizes": tag is None}, {"sizes": tag})
 
     def send_next(self) -> None:
         """Let the second thread average a copy of the gradients of the next bucket."""
@@ -131,7 +131,8 @@ class Rounds:
 
     def send_all(self) -> bool:
         """Start the mean of copies of all buckets in the background, and return whether that was possible."""
-        if self._thread is None or self._has_left:
+        group = self._network.group
+        if self._thread is None or self._has_left or (group and group.must_run_alone):
             return False
         send = self.send_next if self.can_overlap else self._enqueue_next
         while self._unsent:

@@ -254,7 +254,7 @@ class GraphFollower:
         if kind is self._gossip and (self._has_weights or any(settings[name] is not None for name in self.attributes)):
             graph = self._graph_of_weights(settings) or graph
         if graph != self.graph:
-            optimizer.gossip.set_graph(graph)
+            optimizer.gossip.methods.set_graph(graph)
             self.graph = graph
 
     def _graph_of(self, kind: Any) -> str | Topology | StaticSchedule:

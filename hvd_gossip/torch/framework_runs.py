@@ -54,7 +54,7 @@ def fit_ada(runner: OptimizerRunner, plan: RunPlan, rounds: int | None) -> None:
     length = runner.resources.world.bcast(length)
     n = runner.mixer.schedule.n
     if length is not None:
-        runner.set_graph(fitted_ada(dense_start(n), length))
+        runner.methods.set_graph(fitted_ada(dense_start(n), length))
         progress.note_fitted(length)
     else:
         progress.follow(ADA)

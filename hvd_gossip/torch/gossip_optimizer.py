@@ -157,7 +157,7 @@ class GossipOptimizer(torch.optim.Optimizer):
                 graph then stays in use.
         """
         self.gossip.finish_steps_of_others()
-        self.gossip.set_graph(graph)
+        self.gossip.methods.set_graph(graph)
 
     def step_times(self) -> StepTimes | None:
         """Return this rank's mean seconds of computation, waiting and exchange per step since the last call.
@@ -175,7 +175,7 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the wrapped optimizer, with an extra key "hvd_gossip" that plain optimizers ignore."""
-        self.gossip.finish()
+        self.gossip.engine.finish()
         prepare_template(self)
         if not self.gossip.shares_gradients:
             save_first_replica()
@@ -188,8 +188,8 @@ class GossipOptimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that was saved by a distributed or a plain optimizer."""
         # The end of an average corrects the momentum, which must be the old one.
-        self.gossip.finish()
-        self.gossip.finish_late_step()
+        self.gossip.engine.finish()
+        self.gossip.engine.finish_late_step()
         state_dict = detach_state(state_dict)
         if reordered := in_own_order(state_dict, names_by_group(self.gossip.optimizer, self.gossip.parameters.names)):
             state_dict = reordered

@@ -406,7 +406,7 @@ class GossipStrategy(ParallelStrategy):
         super().load_optimizer_state_dict({**checkpoint, "optimizer_states": own})
         for optimizer in self.optimizers:
             if isinstance(optimizer, hvd.GossipOptimizer):
-                optimizer.gossip.continue_from_mean()
+                optimizer.gossip.engine.continue_from_mean()
 
     def optimizer_state(self, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
         """Return the state that checkpoints save; weights that the optimizer keeps are those of the averaged model."""

@@ -380,7 +380,7 @@ def exchange(x: Tensor, **options: Any) -> Callable[[], None]:
 
     def run() -> None:
         optimizer.gossip.mixer.set_round(next(rounds), 0)
-        optimizer.gossip.mixer.mix(optimizer.gossip.buffers)
+        optimizer.gossip.mixer.mix(optimizer.gossip.engine.buffers)
 
     return run
 

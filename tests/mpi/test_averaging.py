@@ -50,7 +50,7 @@ def test_parameters_stay_views_of_their_buffer(here):
         pass
     module(torch.randn(8, 4)).sum().backward()
     optimizer.step()
-    assert optimizer.gossip.flat.is_intact(list(module.parameters()))
+    assert optimizer.gossip.engine.flat.is_intact(list(module.parameters()))
 
 
 def test_consensus_distance_is_its_formula(here):

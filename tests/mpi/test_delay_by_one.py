@@ -39,14 +39,14 @@ def test_the_average_runs_in_the_background_without_further_options(here, transp
         here.barrier()
     script.train([3])
     script.loss(4).backward()
-    assert script.gossip.pending.count == 1
+    assert script.gossip.engine.pending.count == 1
     if here.rank != 0:
         here.barrier()
     if transport == "mpi":
         # The average arrives although no rank waits for it or takes another step.
-        ((_, work),) = script.gossip.pending._late
+        ((_, work),) = script.gossip.engine.pending._late
         work.future.result(timeout=60)
-        torch.testing.assert_close(work.result[0], hvd.allreduce(script.gossip.buffers[0]))
+        torch.testing.assert_close(work.result[0], hvd.allreduce(script.gossip.engine.buffers[0]))
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

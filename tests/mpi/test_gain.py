@@ -232,7 +232,7 @@ def test_adpsgd_has_the_gain_at_any_pace():
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
 
 
-@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1.57)])
+@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1.29)])
 def test_gossip_keeps_few_copies_of_the_model(kind, copies):
     """AdamW needs one for the parameters before their average, and some for its packed squares."""
 
@@ -249,7 +249,7 @@ def test_gossip_keeps_few_copies_of_the_model(kind, copies):
             weight.grad = torch.randn(len(weight), generator=noise)
             optimizer.step()
         # The background thread has temporary vectors.
-        optimizer.gossip.wait_for_averages()
+        optimizer.gossip.engine.wait_for_averages()
         kept.append(optimizer)
         return (live_bytes() - before) / weight.nbytes
 

@@ -71,6 +71,14 @@ def test_ranks_follow_the_equations_and_decide_as_the_simulator_does(name, clip,
 
 
 @pytest.mark.usefixtures("always")
+def test_a_sum_is_the_mean_with_a_larger_learning_rate():
+    summed = Script(partial(torch.optim.SGD, lr=0.02 / hvd.size(), momentum=0.5), op=hvd.Sum)
+    averaged = Script(partial(torch.optim.SGD, lr=0.02, momentum=0.5))
+    torch.testing.assert_close(summed.train(range(8)), averaged.train(range(8)))
+    assert summed.gossip.feedback.is_delayed
+
+
+@pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_ranks_round_as_the_simulator_does(name):
     options = {"algorithm": LATE, "compression": "int4"}

@@ -112,9 +112,9 @@ def test_any_other_edit_is_refused_before_the_model_changes(options, name):
 
 
 def test_a_write_through_data_is_refused(options):
-    # Without overlap, a GPU is read only in spot checks.
-    step = 4 if "device" in options and not Rounds.can_overlap else LATE
     script = Script(**options)
+    # Without overlap, gradients are read only in spot checks.
+    step = LATE if script.optimizer.gossip.engine.agreement.reducer._gains_by_overlap and Rounds.can_overlap else 4
     script.train(range(step))
     assert_refused(script, step, from_step(0, lambda p: p.grad.data.div_(p.grad.norm())))
 

@@ -173,7 +173,7 @@ def test_float32_copies_are_saved_and_a_write_replaces_them(here):
     resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     train(model, optimizer, 7)
     train(twin, resumed, 7)
-    assert torch.equal(optimizer.gossip.buffers[0], resumed.gossip.buffers[0])
+    assert torch.equal(optimizer.gossip.engine.buffers[0], resumed.gossip.engine.buffers[0])
     optimizer.defaults["lr"] = 0.0
     optimizer.state.clear()
     nn.init.zeros_(model.weight)

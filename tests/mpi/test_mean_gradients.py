@@ -352,7 +352,7 @@ def test_arguments_choose_the_method(options, method):
 @pytest.mark.parametrize(("name", "compression"), [("Muon", "int4"), ("Muon", "bf16"), ("Plain", "int4")])
 def test_the_first_line_says_that_muon_amplifies_rounding(name, compression, monkeypatch):
     lines = []
-    monkeypatch.setattr("hvd_gossip.torch.engine.runner.logger.info", lines.append)
+    monkeypatch.setattr("hvd_gossip.torch.engine.methods.logger.info", lines.append)
     Script(kind=type(name, (torch.optim.SGD,), {}), compression=compression).train(range(2))
     is_told = (name, compression, hvd.rank()) == ("Muon", "int4", 0)
     assert sum('compression="bf16"' in line for line in lines) == is_told
@@ -362,7 +362,7 @@ def test_the_first_line_says_that_muon_amplifies_rounding(name, compression, mon
 @pytest.mark.parametrize("compression", ["auto", "none"])
 def test_the_first_line_says_why_one_node_takes_no_4_bits(compression, monkeypatch):
     lines = []
-    monkeypatch.setattr("hvd_gossip.torch.engine.runner.logger.info", lines.append)
+    monkeypatch.setattr("hvd_gossip.torch.engine.methods.logger.info", lines.append)
     Script(compression=compression).train(range(2))
     is_told = (compression, hvd.rank()) == ("auto", 0)
     assert sum("exactly, since all ranks are on one node" in line for line in lines) == is_told
@@ -388,7 +388,7 @@ def test_lbfgs_gets_exact_means_even_from_a_state_of_4_bits(kind, compression, m
     rounded = Script(compression=compression)
     rounded.train(range(3))
     lines = []
-    monkeypatch.setattr("hvd_gossip.torch.engine.runner.logger.info", lines.append)
+    monkeypatch.setattr("hvd_gossip.torch.engine.methods.logger.info", lines.append)
     assert torch.equal(train(Script(kind=kind, compression=compression)), expected)
     assert sum("exactly, since L-BFGS" in line for line in lines) == (hvd.rank() == 0)
 

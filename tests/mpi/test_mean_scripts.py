@@ -416,7 +416,7 @@ def test_compiled_blocks_overlap_and_a_compiled_model_does_not(compiles_blocks):
     blocks = [Chain(torch.nn.Linear(128, 128)) for _ in range(4)]
     model = Chain(*blocks)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), compression="int4")
-    rounds = optimizer.gossip.agreement.reducer.rounds
+    rounds = optimizer.gossip.engine.agreement.reducer.rounds
     has_begun = []
 
     def compile_backward(graph, _):

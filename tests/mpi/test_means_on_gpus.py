@@ -71,15 +71,15 @@ def most_copies(ranks):
 
 
 def costs_of_a_step(costs, wrap):
-    """Return the bytes per parameter, the launches and the peak in copies of the model of the third step."""
+    """Return the bytes per parameter, the launches and the peak in copies of the model of the fourth step."""
     before = costs.allocated
     # Each bucket has two tensors.
     parameters = [nn.Parameter(torch.zeros(BUCKET_LENGTH // 2, device="cuda")) for _ in range(2 * BUCKETS)]
     # This optimizer needs no temporary memory that could hide ours.
     optimizer = wrap(torch.optim.AdamW(parameters, foreach=False))
-    for step in range(3):
+    for step in range(4):
         optimizer.zero_grad()
-        costs.uses_triton = step == 2 and hvd.rank() == COUNTING_RANK
+        costs.uses_triton = step == 3 and hvd.rank() == COUNTING_RANK
         costs.reset()
         sum((parameter - 1).square().sum() for parameter in parameters).backward()
         optimizer.step()
@@ -128,9 +128,9 @@ def test_the_costs_of_a_step_of_the_baseline(here, cuda, monkeypatch):
         plain = costs_of_a_step(costs, lambda optimizer: optimizer)
         ours = costs_of_a_step(costs, partial(hvd.DistributedOptimizer, algorithm="allreduce"))
     assert ours.optimizer.gossip.transport == "nccl"
-    # Each of the two steps with overlap waits once, to check the gradients for edits. These parameters have no names,
+    # Each of the three steps with overlap waits once, to check the gradients for edits. These parameters have no names,
     # so their order is also checked when they are wrapped, and in the first step.
-    assert sum(count for line, count in cuda.waits.items() if line.startswith("compression/fingerprints")) == 2 + 2
+    assert sum(count for line, count in cuda.waits.items() if line.startswith("compression/fingerprints")) == 3 + 2
     if here.rank == COUNTING_RANK:
         assert ours.copies - plain.copies <= 1 + 1 / BUCKETS
         # Each bucket takes a few launches, however many tensors it has.
@@ -323,7 +323,7 @@ def test_a_state_with_short_buckets_resumes_exactly(cuda, scale, monkeypatch):
         del optimizer["hvd_gossip"]["mean_gradients"]["scale"]
     monkeypatch.setattr(reducer, "scale_for", lambda *_: 4)
     new = Script(compression="int4")
-    counts = [len(script.optimizer.gossip.agreement.reducer.buckets.all) for script in (new, old)]
+    counts = [len(script.optimizer.gossip.engine.agreement.reducer.buckets.all) for script in (new, old)]
     assert counts[0] < counts[1]
     new.model.load_state_dict(model)
     new.optimizer.load_state_dict(optimizer)
@@ -350,13 +350,14 @@ def test_the_host_waits_once_per_step_and_once_more_after_clipping(cuda, habit, 
         HABITS[habit](script)
 
     script = Script(device="cuda", compression=compression)
-    script.train(range(2), before_step)
+    # No late check falls into the next four steps.
+    script.train(range(9), before_step)
     cuda.waits.clear()
     cuda.is_behind = True
-    result = script.train(range(2, 6), before_step)
+    result = script.train(range(9, 13), before_step)
     assert sum(waits_of_package(cuda).values()) == 4 * (1 + ("clipping" in habit))
     cuda.is_behind = False
-    expected = Script(compression=compression).train(range(6), before_step)
+    expected = Script(compression=compression).train(range(13), before_step)
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)
 
 

@@ -88,7 +88,7 @@ def test_replicas_on_different_data_agree_on_the_complete_graph(here, algorithm)
 def test_parameters_lie_in_one_buffer_for_each_dtype(here):
     module = Zoo()
     optimizer = hvd.DistributedOptimizer(sgd(module), graph="ring")
-    buffers = optimizer.gossip.flat.buffers
+    buffers = optimizer.gossip.engine.flat.buffers
     assert sorted(str(b.dtype) for b in buffers) == [
         "torch.bfloat16",
         "torch.float16",
@@ -112,7 +112,7 @@ def test_what_changes_between_steps_is_noticed(here):
     train(module, optimizer, [here.rank])
     torch.testing.assert_close(extra.detach(), torch.full((3,), (here.size - 1) / 2))
     module.wide.float()
-    assert not optimizer.gossip.flat.is_intact(optimizer.gossip.flat.parameters)
+    assert not optimizer.gossip.engine.flat.is_intact(optimizer.gossip.engine.flat.parameters)
     module.wide.double()
     train(module, optimizer, [here.rank])
     assert hvd.consensus_distance(module) < 1e-5

@@ -114,7 +114,7 @@ def test_passes_still_count_when_a_read_finds_other_parameters():
     assert torch.equal(train(READS["infinite limit"]), train(nothing))
 
 
-def test_the_fallback_of_gossip_may_discard_gradients_after_reading_their_norm():
+def test_gossip_may_discard_gradients_after_reading_their_norm():
     script, plain = (Script(kind=torch.optim.Rprop, algorithm="gossip") for _ in range(2))
     script.train([0])
     script.loss(99).backward()

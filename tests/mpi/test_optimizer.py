@@ -339,7 +339,7 @@ def test_a_compiled_module_trains(here):
         ({"algorithm": "dpsgd:order=x"}, "unknown order 'x'"),
         ({"backward_passes_per_step": 0}, "expected an integer of at least 1"),
         ({"op": hvd.Adasum}, "must be Average or Sum"),
-        ({"op": hvd.Sum, "algorithm": "gossip"}, "`op` cannot be .* which averages parameters"),
+        ({"op": hvd.Sum, "algorithm": "gossip", "graph": "ring"}, "`op` cannot be .* which averages parameters"),
         ({"compression": torch.float64}, "must be none, float16, bfloat16 or int4"),
         ({"compression": hvd.Compression.bf16, "algorithm": "allreduce"}, "sums gradients in float32 or float16"),
         ({"group_size": 5}, "group_size must be .* but got 5"),

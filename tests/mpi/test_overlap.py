@@ -115,9 +115,9 @@ def test_the_exchange_is_under_way_before_the_step(here, algorithm):
     step(module, optimizer, here.rank)
     if algorithm.endswith("awc"):
         backward(module, here.rank)
-    assert optimizer.gossip.pending.count == 1
+    assert optimizer.gossip.engine.pending.count == 1
     optimizer.gossip.cancel_pending()
-    assert optimizer.gossip.pending.count == 0
+    assert optimizer.gossip.engine.pending.count == 0
 
 
 @pytest.mark.parametrize("algorithm", [*AHEAD, "dasgd:period=2", "push_sum:stale=true"])
@@ -138,7 +138,7 @@ def test_a_late_rank_holds_nobody_up_until_the_average_is_needed(here, path, alg
     backward(module, here.rank)
     if algorithm not in AHEAD:
         optimizer.step()
-    assert optimizer.gossip.pending.count == 1 + (algorithm in ("gradient_tracking", "push_sum:stale=true"))
+    assert optimizer.gossip.engine.pending.count == 1 + (algorithm in ("gradient_tracking", "push_sum:stale=true"))
     if here.rank > 0:
         here.barrier()
     optimizer.gossip.cancel_pending()
@@ -171,9 +171,9 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
         assert reach.wait(60)
         return messages
 
-    end = optimizer.gossip.flat.end_of(0)[1]  # of the convolution's weight
+    end = optimizer.gossip.engine.flat.end_of(0)[1]  # of the convolution's weight
     step(module, optimizer, here.rank)
-    optimizer.gossip.finish()
+    optimizer.gossip.engine.finish()
     monkeypatch.setattr(transport, "average", slow)
     step(module, optimizer, here.rank)
 
@@ -250,7 +250,7 @@ def test_bytes_are_counted_as_without_overlap(here, path, algorithm):
     for module, optimizer in made:
         for number in range(3):
             step(module, optimizer, number)
-        optimizer.gossip.finish()
+        optimizer.gossip.engine.finish()
     one, other = (optimizer.gossip.mixer.traffic for _, optimizer in made)
     assert (one.bytes, one.messages) == (other.bytes, other.messages)
 

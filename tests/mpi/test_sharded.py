@@ -589,7 +589,7 @@ def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, 
 
     model, optimizer = distributed(mesh)
     # On a GPU without overlap, only versions show an edit.
-    optimizer.gossip.agreement.edits._is_on_host = way == "cpu"
+    optimizer.gossip.engine.agreement.edits._is_on_host = way == "cpu"
     for step in range(5):
         take_step(step, is_edited=False)
     before = values(model)

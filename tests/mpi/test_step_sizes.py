@@ -552,6 +552,6 @@ def test_adams_squares_arrive_a_step_late_on_a_graph():
 )
 def test_rank_0_names_the_method_once(options, line, monkeypatch):
     lines = []
-    monkeypatch.setattr(logging.getLogger("hvd_gossip.torch.engine.runner"), "info", lines.append)
+    monkeypatch.setattr(logging.getLogger("hvd_gossip.torch.engine.methods"), "info", lines.append)
     train(*build(**options), range(3), lambda *_: None)
     assert [text.startswith(line) for text in lines] == [True] * (hvd.rank() == 0 and hvd.size() > 1)

@@ -110,7 +110,7 @@ def test_a_full_graph_trains_with_overlap_or_says_that_it_waits(here, form, recw
         optimizer.zero_grad()
         compiled(torch.full((4,), 1.0 + here.rank, dtype=torch.float64)).sum().backward()
         optimizer.step()
-    assert optimizer.gossip.pending.count == (form == "module")
+    assert optimizer.gossip.engine.pending.count == (form == "module")
     assert model.weight.tolist() == [[-6.0] * 4]
     assert any("fullgraph" in str(warning.message) for warning in recwarn) == (form == "function" and here.rank == 0)
 

@@ -127,7 +127,7 @@ def test_nccl_follows_it_too(here, monkeypatch, overlaps):
             optimizer.zero_grad()
             for _ in range(EPOCHS * (max(shards) - batches)):
                 optimizer.step()
-            optimizer.gossip.finish()
+            optimizer.gossip.engine.finish()
         hvd.join()
     check(model, graphs.schedule(ADA, here.size), shards)
 

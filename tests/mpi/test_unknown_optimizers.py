@@ -14,7 +14,6 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
-from hvd_gossip.torch.engine.mean import equal_replicas
 
 pytestmark = pytest.mark.usefixtures("initialized")
 
@@ -145,7 +144,7 @@ def test_the_simulator_blocks_too():
 
 def test_one_line_says_so_and_the_feedback_can_be_read(here, caplog):
     model, optimizer = distributed()
-    logger = logging.getLogger("hvd_gossip.torch.engine.runner")
+    logger = logging.getLogger("hvd_gossip.torch.engine.methods")
     logger.addHandler(caplog.handler)
     try:
         train(model, optimizer)
@@ -300,8 +299,7 @@ def test_ranks_that_start_from_different_parameters_become_equal(here, name):
     assert_equal_replicas(model)
 
 
-def test_replicas_that_drift_apart_become_equal_with_a_warning(here, monkeypatch, recwarn):
-    monkeypatch.setattr(equal_replicas, "CHECKED_EVERY", 3)
+def test_replicas_that_drift_apart_become_equal_with_a_warning(here, recwarn):
     model, optimizer = distributed()
     train(model, optimizer, range(2))
     next(model.parameters()).data.add_(0.01 * here.rank)

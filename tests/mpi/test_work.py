@@ -81,7 +81,7 @@ def beside_a_blocking_one(x, update, mixer):
 )
 def test_start_gives_what_mix_gives(here, function, is_later):
     module, gossip = train(here, Steps(function, averages_later=is_later))
-    assert gossip.pending.count == 0
+    assert gossip.engine.pending.count == 0
     parameters_equal(module, train(here, "dpsgd")[0], exact=True)
 
 
@@ -97,13 +97,13 @@ def ends_with_mix_last(x, update, mixer):
 
 def test_the_last_average_of_a_users_algorithm_is_deferred(here, background):
     module, gossip = train(here, Steps(ends_with_mix_last, overlaps_forward=True), overlaps=True)
-    assert gossip.pending.count == 1
+    assert gossip.engine.pending.count == 1
     parameters_equal(module, train(here, "dpsgd")[0], exact=True)
 
 
 def test_an_algorithm_that_ends_with_mix_blocks_and_says_so(here, background, recwarn):
     module, gossip = train(here, Steps(ends_with_mix, overlaps_forward=True), overlaps=True, steps=21)
-    assert gossip.pending.count == 0
+    assert gossip.engine.pending.count == 0
     assert ["Use mix_last" in str(warning.message) for warning in recwarn] == [True] * (here.rank == 0)
     parameters_equal(module, train(here, "dpsgd", steps=21)[0], exact=True)
 
@@ -119,9 +119,9 @@ def test_a_mix_before_the_last_average_blocks(here):
 
 def test_mix_blocks_with_overlap(here, background):
     module, gossip = train(here, "dpsgd", overlaps=True)
-    gossip.finish()
-    gossip.algorithm_mixer.mix(gossip.buffers)
-    assert gossip.pending.count == 0
+    gossip.engine.finish()
+    gossip.engine.algorithm_mixer.mix(gossip.engine.buffers)
+    assert gossip.engine.pending.count == 0
     assert {type(parameter) for parameter in module.parameters()} == {torch.nn.Parameter}
 
 
@@ -142,7 +142,7 @@ def test_a_mixer_of_the_user_sees_every_average(here):
 @pytest.mark.parametrize("algorithm", ["dasgd:period=4", "noloco:period=4,delay=1,outer_momentum=0"])
 def test_late_averages_of_groups_run_in_the_background(here, background, algorithm):
     _, gossip = train(here, algorithm, group_size=2 - here.size % 2)
-    assert gossip.pending.count == 1
+    assert gossip.engine.pending.count == 1
     gossip.cancel_pending()
 
 
@@ -154,7 +154,7 @@ def test_averages_that_have_to_block_say_so_once(here, background, monkeypatch, 
     told = [str(warning.message) for warning in recwarn]
     message = "Averages do not overlap with computation, because MPI was started without MPI_THREAD_MULTIPLE."
     assert told == [message] * (here.rank == 0)
-    assert gossip.pending.count == 0
+    assert gossip.engine.pending.count == 0
     parameters_equal(module, expected, exact=True)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -13,14 +13,12 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.headers import Guard
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Request
 
-__all__ = ["Guard", "Mean", "RankMeans"]
-
-Guard = Callable[[Callable[[], Any]], Any]
-"""Returns the result of a call that needs other ranks, or None if it is left out or fails because one has died."""
+__all__ = ["Mean", "RankMeans"]
 
 
 class Mean:
@@ -70,9 +68,6 @@ class RankMeans:
     Args:
         world: the ranks, which create it together.
         guard: is given every call that needs other ranks.
-
-    Attributes:
-        ranks: the communicator, on which all ranks may exchange more after they have waited for the same mean.
     """
 
     def __init__(self, world: World, guard: Guard) -> None:

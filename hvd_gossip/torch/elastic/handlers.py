@@ -192,7 +192,7 @@ def average_replicas(values: Sequence[Any], is_counted: bool) -> None:
         if ranks.rank == 0 and count and key in tensors:
             tensors[key].copy_(mean.result(count))
     for runner in runners:
-        runner.continue_from_mean()
+        runner.engine.continue_from_mean()
 
 
 def averaged_tensors(values: Sequence[Any]) -> dict[tuple[Any, ...], Tensor]:

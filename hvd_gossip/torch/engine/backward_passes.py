@@ -87,6 +87,7 @@ class BackwardPasses:
         self.is_strict = True
         self.allows_discarding = False
         self.is_lenient = False
+        self._takes_mean = False
         self.clips_mean = False
         self.is_shared = False
         self.warnings = GradientWarnings()
@@ -111,6 +112,7 @@ class BackwardPasses:
         self.is_shared = has_equal_replicas(method)
         self.clips_mean = self.is_shared and isinstance(method, MeanGradients)
         self.is_lenient = self.clips_mean
+        self._takes_mean = isinstance(method, MeanGradients)
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Count the gradients of these parameters from now on. The passes so far still belong to the next step."""
@@ -212,7 +214,7 @@ class BackwardPasses:
     @property
     def is_skipping(self) -> bool:
         """Whether the script may go on without a step for its last gradient."""
-        return self.is_unused and (self.allows_discarding or self.is_lenient or not self._counts)
+        return self.is_unused and (self.allows_discarding or self._takes_mean or not self._counts)
 
     @property
     def are_complete(self) -> bool:
@@ -302,7 +304,7 @@ class BackwardPasses:
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        if self._counts and self.is_strict and not (self.allows_discarding or self.is_lenient or self._is_in_step):
+        if self._counts and self.is_strict and not (self.allows_discarding or self._takes_mean or self._is_in_step):
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "
                 "optimizer.synchronize(): call one of them first; if the loss is for another optimizer, as in a GAN, "

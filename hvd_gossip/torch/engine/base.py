@@ -14,13 +14,12 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.balance.monitor import StepMonitor
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources, World
-from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.comm.transport.headers import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
@@ -51,12 +50,13 @@ class Owner(Protocol):
     epoch: int
     idle_steps: int
     is_idle: bool
-    algorithm: Algorithm
     graph_progress: GraphProgress
     monitor: StepMonitor
     reports_payoff: bool
     may_edit_gradients: bool
 
+    @property
+    def algorithm(self) -> Algorithm: ...
     @property
     def user_optimizer(self) -> torch.optim.Optimizer: ...
     @property
@@ -147,19 +147,9 @@ class Engine(ABC):
         return self.mixer.traffic
 
     @property
-    def transport(self) -> str:
-        """The library that carries the averages: "mpi", "nccl" or "gloo"."""
-        return self._mixers.transport.name
-
-    @property
-    def transport_details(self) -> str:
-        """A description of the transport, with the reason if it is not the fastest one."""
-        return self._mixers.transport.text
-
-    @property
-    def kept_weights(self) -> KeptWeights:
-        """The weights that the optimizer keeps in its state, if averages change the parameters."""
-        return self._parameters.kept_weights
+    def bits(self) -> int | None:
+        """The number of bits in which the mean travels between nodes, or None if it is not packed."""
+        return None
 
     @property
     def needs_all_ranks(self) -> bool:

@@ -1,4 +1,8 @@
-"""Before a loaded state is used: whether the ranks' states belong together, and how it fits other parameters."""
+"""Before a loaded state is used: whether the ranks' states belong together, and how it fits other parameters.
+
+One rule decides whose state counts. What the ranks may hold separately, each rank keeps. Where they need the same and
+differ, all take that of the `leader_of` them. The exception is a complete set of replicas, which is averaged.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ __all__ = [
     "Places",
     "carry_over",
     "common_step_count",
+    "leader_of",
     "mark_as_mean",
     "move_values",
     "places_of",
@@ -44,6 +49,17 @@ class Loaded(NamedTuple):
     step_count: int
     has_state: bool
     is_foreign: bool
+
+
+def leader_of(steps: Sequence[int], *preferences: Sequence[int]) -> int:
+    """Return the rank with the most steps. Ties go to the highest value of each preference, and then the lowest rank.
+
+    Example:
+        >>> leader_of([0, 7, 7]), leader_of([0, 7, 7], [True, False, True])
+        (1, 2)
+    """
+    claims = list(zip(steps, *preferences, strict=True))
+    return claims.index(max(claims))
 
 
 def common_step_count(ranks: Sequence[Loaded], algorithm: Algorithm) -> int:

@@ -21,6 +21,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.compression.fingerprints import checksums
+from hvd_gossip.torch.engine.mixing.asynchronous import AsynchronousEngine
 from hvd_gossip.torch.engine.mixing.pending_work import finish_averages
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
@@ -98,7 +99,7 @@ def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:
         is_unused = dropped == ranks.size and not entry.has_recovered
         if runner and (is_unused or shared):
             runner.cancel_pending()
-            runner.show_common_model()
+            runner.engine.show_common_model()
         if is_unused:
             entry.resources.release()
             entries.remove(entry)
@@ -116,7 +117,7 @@ def recover(ranks: World) -> None:
 def active_runners() -> list[OptimizerRunner]:
     """Return the runners that have to know what happens to parameters now, in the same order on all ranks."""
     runners = [runner for entries in _entries.values() for entry in entries if (runner := entry.runner())]
-    return [runner for runner in runners if runner.waits_for_neighbors or not _is_restored]
+    return [runner for runner in runners if runner.engine.waits_for_neighbors or not _is_restored]
 
 
 def has_own_pace() -> bool:
@@ -145,7 +146,7 @@ def show_common_models(model: nn.Module) -> None:
     parameters = set(map(id, model.parameters()))
     for runner in [] if _is_restored else active_runners():
         if parameters.issuperset(map(id, runner.parameters.wholes)):
-            runner.show_common_model()
+            runner.engine.show_common_model()
 
 
 @contextmanager
@@ -157,7 +158,7 @@ def replacing(tensors: Sequence[Tensor], ranks: World | None = None) -> Iterator
     flags = list(map(ne, checksums(tensors), before)) if runners else [True] * len(tensors)
     counts = (ranks or world.current()).allreduce_sum(flags, "tell which of its parameters have changed")
     for runner in runners:
-        runner.declare_replaced([tensor for tensor, count in zip(tensors, counts, strict=True) if count])
+        runner.engine.declare_replaced([tensor for tensor, count in zip(tensors, counts, strict=True) if count])
 
 
 @contextmanager
@@ -193,13 +194,13 @@ def are_parameters_averaged() -> bool:
 @contextmanager
 def meeting() -> Iterator[None]:
     """Wait for all ranks inside; afterwards none averages with values that another one has overwritten before."""
-    runners = [runner for runner in active_runners() if runner.requested_algorithm.asynchronous]
-    for runner in runners:
-        with runner.flat:
-            runner.mixer.follow()
+    engines = [runner.engine for runner in active_runners() if isinstance(runner.engine, AsynchronousEngine)]
+    for engine in engines:
+        with engine.flat:
+            engine.mixer.follow()
     yield
-    for runner in runners:
-        runner.mixer.meet()
+    for engine in engines:
+        engine.mixer.meet()
 
 
 @contextmanager

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from dataclasses import dataclass
 from numbers import Number
 from typing import Any
 
@@ -10,7 +11,11 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.feedback.second_moments import remove_gains
+from hvd_gossip.algorithms.feedback.trained import Block
 from hvd_gossip.algorithms.kept_weights import find_tensors
+from hvd_gossip.algorithms.method_choice import WITH_EQUAL_REPLICAS
 from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.allreduce import means_, sum_
@@ -19,7 +24,38 @@ from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.torch_internals import tree_map
 
-__all__ = ["average_parameters", "copy_replica", "merge_replicas"]
+__all__ = ["LoadedReplica", "average_parameters", "copy_replica", "merge_replicas"]
+
+
+@dataclass
+class LoadedReplica:
+    """What a rank has loaded of a decentralized run. Steps with the mean gradient cannot continue from it as it is.
+
+    Attributes:
+        is_own: Whether it is this rank's own replica.
+        gains: The state of its feedback loop, until the next step.
+    """
+
+    is_own: bool = False
+    gains: Mapping[str, Any] | None = None
+
+    @classmethod
+    def of(cls, state: Mapping[str, Any], algorithm: Algorithm) -> LoadedReplica:
+        """Describe a runner's state, which this algorithm will continue. Gossip knows its own replicas."""
+        is_replica = state.get("method") not in (*WITH_EQUAL_REPLICAS, algorithm.name)
+        return cls(is_replica and state.get("step_count", 0) > 0, state.get("feedback"))
+
+    def remove_gains(self, algorithm: Algorithm, optimizer: Optimizer) -> None:
+        """At the beginning of a step, take the gains out of the second moments if the algorithm has none."""
+        if self.gains and algorithm.centralized:
+            remove_gains([Block(optimizer)], self.gains)
+        self.gains = None
+
+    def merge(self, world: World, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
+        """Continue from the mean if each rank has loaded its own replica, since these would never come closer."""
+        (count,) = world.allreduce_sum([self.is_own], "compare the loaded replicas")
+        if count == world.size:
+            merge_replicas(world, optimizer, parameters)
 
 
 @torch.no_grad()

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping
-from functools import cached_property, partial, reduce
-from typing import Any
+from functools import cached_property, partial
+from operator import attrgetter
+from typing import Any, ClassVar
 
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import MeanGradients
-from hvd_gossip.algorithms.base import uses_graph
-from hvd_gossip.algorithms.compatibility import is_named
-from hvd_gossip.algorithms.feedback.second_moments import remove_gains
-from hvd_gossip.algorithms.feedback.trained import Block
 from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
 from hvd_gossip.algorithms.graph_progress import GraphProgress
-from hvd_gossip.algorithms.method_choice import WITH_EQUAL_REPLICAS, Method, stored_name
-from hvd_gossip.algorithms.notices import describe_method, missing_rule, warn_of_short_steps
-from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.algorithms.method_choice import Method, Request
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
 from hvd_gossip.comm.collectives.joined_steps import (
     announce_step,
@@ -29,48 +23,39 @@ from hvd_gossip.comm.collectives.joined_steps import (
 )
 from hvd_gossip.comm.collectives.process_set import coordinator_of, global_process_set
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
-from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mean_gradients.tentative import copy_gradients
 from hvd_gossip.migrations.states import upgrade_counters
-from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
-from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
-from hvd_gossip.torch.engine.mean.engine import MeanEngine
-from hvd_gossip.torch.engine.mean.gossip import GossipEngine
+from hvd_gossip.torch.engine.methods import Methods
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
-from hvd_gossip.torch.engine.mixing.asynchronous import AsynchronousEngine
-from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.non_finite import FiniteCheck
 from hvd_gossip.torch.engine.pairing import check_unnamed
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
-from hvd_gossip.torch.engine.replica_copy import merge_replicas
+from hvd_gossip.torch.engine.replica_copy import LoadedReplica
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.timer import Blocked, timer
 
 __all__ = ["OptimizerRunner"]
-
-logger = get_logger(__name__)
 
 
 class OptimizerRunner:
     """Owns the parameters, counters and backward passes of an optimizer. Scripts know it as `optimizer.gossip`.
 
-    Other public attributes, such as `feedback` and `mixer`, are those of the engine.
+    A step has three stages. `begin_step` follows what the ranks have loaded or changed, the engine exchanges and
+    updates, and the monitors look at the result.
 
     Args:
         optimizer: the optimizer whose parameters are trained. Its own update is passed to `step`.
-        choice: decides on the method.
+        request: decides on the method.
         mixers: knows the graph.
         resources: owns the communicators of the engines.
         names: the parameters' names by id.
@@ -78,10 +63,7 @@ class OptimizerRunner:
         passes: the number of backward passes before a step.
 
     Attributes:
-        method: the description of the next step's method.
-        requested_algorithm: its algorithm.
-        algorithm: the same, except that a single replica takes plain steps.
-        engine: takes the steps. After loading, it may belong to another method until the next step begins.
+        methods: chooses the method and its engine.
         monitor: compares the times of the ranks' steps.
         graph_progress: checks that an adaptive graph can advance.
         epoch: the epoch that this rank has set. The engine's `epoch` is that of the graph in use.
@@ -90,22 +72,27 @@ class OptimizerRunner:
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
         observers: are called in each step, between the local update and the average that follows.
         before_step: is called with the optimizer when a step begins, once ranks that have joined know of the step.
-        check_gossip: raises a ValueError if a method cannot replace the mean gradient with this optimizer.
         needs_closure: whether the optimizer cannot step without a closure.
         warns_of_nan: whether a rank warns if its gradient is not finite.
         may_edit_gradients: whether allreduce has to check that gradients have not changed since the backward pass.
         reports_payoff: whether the ranks measure what 4 bits gain. It is the same on all of them.
-        names_method: whether rank 0 prints the start-up line in the next step.
         awaits_first_step: whether the ranks have yet to agree on their step count.
 
     Raises:
         ValueError: on every rank, when the parameters differ between ranks in shape, dtype or order.
     """
 
+    engine_subclasses: ClassVar[Mapping[type[Engine], type[Engine]]] = {}
+    needs_closure = False
+    warns_of_nan = True
+    may_edit_gradients = True
+    reports_payoff = True
+    is_idle = False
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
-        choice: Choice,
+        request: Request,
         mixers: MixerBuilder,
         resources: Resources,
         names: Mapping[int, str],
@@ -118,35 +105,20 @@ class OptimizerRunner:
         self.step_count = self.epoch = self.idle_steps = self.rejoin_step = 0
         self.observers: list[Callable[[], None]] = []
         self.before_step: Callable[[Any], None] = lambda optimizer: None
-        self.check_gossip: Callable[[Algorithm], object] = lambda method: None
-        self.needs_closure = False
-        self.warns_of_nan = True
-        self.may_edit_gradients = True
         self._world = resources.world
         self.graph_progress = GraphProgress(mixers.graph, warns=self._world.rank == 0 and self._world.size > 1)
         self._number: int | None = None
         self._has_begun_step = False
-        self._has_loaded_replica = False
-        self._loaded_gains: Mapping[str, Any] | None = None
-        self._loaded: Mapping[str, Any] | None = None
-        self._engines: dict[type[Engine], Engine] = {}
+        self._replica = LoadedReplica()
         self.parameters = OptimizerParameters(optimizer, names, self._world)
         self.backward_passes = BackwardPasses(passes, self)
-        self._choice = choice
-        self._is_settled = False
-        self._awaits_agreement = choice.request.follows_state
-        self._set_method(choice.method(self.user_optimizer))
-        self.reports_payoff = True
-        self.names_method = self._world.size > 1
+        self.methods = Methods(weakref.proxy(self), request, self.engine_subclasses)
         self.select_parameters()
-        self.engine = self._open_engine()
-        self._engines[type(self.engine)] = self.engine
-        self._running = self.method
+        self.methods.open()
         self.awaits_first_step = self.engine.needs_all_ranks
         watch_blocking_calls(self.joining_ranks)
         self.monitor = StepMonitor(self._obstacle_to_balancing())
         self._connect_monitor()
-        self.is_idle = False
 
     def _obstacle_to_balancing(self) -> Obstacle | None:
         if self.requested_algorithm.asynchronous:
@@ -159,11 +131,6 @@ class OptimizerRunner:
         with self.resources.collect():
             self.monitor.connect(WorldMaxima(self.joining_ranks))
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or name == "engine":
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self.engine, name)
-
     # The step
 
     def step(self, update: Update, closure: Closure | None = None) -> Any:
@@ -171,7 +138,7 @@ class OptimizerRunner:
         timer.follow_thread()
         self.backward_passes.complete_short_group()
         with self.backward_passes.step():
-            if self._awaits_engine:
+            if self.methods.awaits_engine:
                 self.begin_step()
             loss, closure = self.engine.prepare_step(closure)
             with Blocked():
@@ -199,30 +166,23 @@ class OptimizerRunner:
         self._has_begun_step = True
         self.before_step(self.user_optimizer)
         self.engine.finish()
-        if not self._is_settled:
-            self._settle()
-        self._follow_method()
-        self._loaded = None
-        if self._loaded_gains and self.algorithm.centralized:
-            remove_gains([Block(self.optimizer)], self._loaded_gains)
-        self._loaded_gains = None
+        self.methods.begin_step()
+        self._replica.remove_gains(self.algorithm, self.optimizer)
         if self.awaits_first_step:
-            if not self.algorithm.asynchronous:
-                # The script may have broadcast the parameters since it wrapped the optimizer.
-                check_unnamed(self._world, self.parameters.tensors, self.parameters.names)
-            self.step_count = self.engine.compare_loaded()
-            if self.algorithm.centralized:
-                self._merge_loaded_replicas()
-            self.awaits_first_step = False
-            if self._world.rank == 0:
-                self.backward_passes.warnings.warn_of_data_parallel(self.parameters.tensors, self._world.size)
+            self._compare_ranks()
         self.engine.rebind()
 
-    def _merge_loaded_replicas(self) -> None:
-        """Continue from the mean if each rank has loaded its replica of a decentralized run. None will come closer."""
-        (count,) = self._world.allreduce_sum([self._has_loaded_replica], "compare the loaded replicas")
-        if count == self._world.size:
-            merge_replicas(self._world, self.optimizer, self.parameters.tensors)
+    def _compare_ranks(self) -> None:
+        """Before the first step, compare the ranks' parameters and what they have loaded."""
+        if not self.algorithm.asynchronous:
+            # The script may have broadcast the parameters since it wrapped the optimizer.
+            check_unnamed(self._world, self.parameters.tensors, self.parameters.names)
+        self.step_count = self.engine.compare_loaded()
+        if self.algorithm.centralized:
+            self._replica.merge(self._world, self.optimizer, self.parameters.tensors)
+        self.awaits_first_step = False
+        if self._world.rank == 0:
+            self.backward_passes.warnings.warn_of_data_parallel(self.parameters.tensors, self._world.size)
 
     def _check_cuda_graphs(self) -> None:
         if self._world.size > 1 and any(map(accelerator.is_capturing, self.parameters.tensors[:1])):
@@ -244,6 +204,10 @@ class OptimizerRunner:
         """Complete what past steps have started, and discard what was started for the next one."""
         self.engine.cancel_pending()
 
+    def name_method(self) -> None:
+        """Print the start-up line if it is due."""
+        self.methods.print_name()
+
     def select_parameters(self) -> None:
         """Find the trained parameters, on all ranks together, and watch their gradients."""
         self.parameters.select()
@@ -263,10 +227,10 @@ class OptimizerRunner:
             return
         if self.step_count == 0:
             # The script may have set `normalizes_gradients` since it wrapped the optimizer.
-            self._choose_method()
+            self.methods.choose()
         # Clipping between two passes belongs to a part of the gradient.
         self.gradient_probe.forget_clipping()
-        if self._running == self.method:
+        if self.methods.running == self.method:
             self.engine.after_backward()
         elif self.method.has_feedback or self.method.may_delay:
             self.gradient_probe.take_loss()
@@ -322,11 +286,10 @@ class OptimizerRunner:
         """Before `set_graph`, take the steps that ranks with more data have yet to take on the old graph."""
         self._world.check_in_use()
         # In the middle of a step, all ranks are in that step.
-        if self._number is None or self._has_begun_step:
-            return
-        serve_until_all_join(coordinator_of(global_process_set))
-        # A rank that has called `join` instead has been released too, and must not go on unnoticed.
-        self.joining_ranks.barrier("call optimizer.set_graph", kind="set_graph")
+        if self._number is not None and not self._has_begun_step:
+            serve_until_all_join(coordinator_of(global_process_set))
+            # A rank that has called `join` instead has been released too, and must not go on unnoticed.
+            self.joining_ranks.barrier("call optimizer.set_graph", kind="set_graph")
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks. What is left of an incomplete accumulation stays as it is."""
@@ -358,117 +321,16 @@ class OptimizerRunner:
         self.backward_passes.skipped = count
         self.backward_passes.is_unused = False
 
-    # The method and its engine
-
-    def set_graph(self, graph: str | Topology | Schedule) -> None:
-        """Average on another graph from the next step on, on all ranks together."""
-        self._world.check_in_use()
-        choice = self._choice.with_graph(graph)
-        method = choice.method(self.user_optimizer)
-        self._check_switch(method)
-        if self.step_count:
-            self._check_optimizer(method)
-        self.engine.cancel_pending()
-        self.mixers.set_graph(graph, method.algorithm, self.engine.set_schedule)
-        self._choice = choice
-        self._is_settled = False
-        self._awaits_agreement |= choice.request.is_open and not is_named(graph)
-        self._choose_method()
-        self.graph_progress.follow(graph)
-        self._follow_method()
-
-    def _settle(self) -> None:
-        """Before the first step, or the first after loading, fix the method and the automatic graph on all ranks."""
-        if self._awaits_agreement:
-            self._choice = self._choice.agreed(self._world, self.user_optimizer)
-            self._awaits_agreement = False
-        self._choose_method()
-        self._check_optimizer(self.method)
-        self.mixers.settle(self.step_count, self.engine.set_schedule)
-        self._is_settled = True
-
-    def _choose_method(self) -> None:
-        """Record the method that the graph, a loaded state or the optimizer needs. A rank may call this alone."""
-        method = self._choice.method(self.user_optimizer)
-        if method != self.method:
-            self._check_switch(method)
-            self._set_method(method)
-            self.names_method = self._world.size > 1
-            if self._world.rank == 0:
-                warn_of_short_steps(method.algorithm, self.optimizer, self._world.size)
-
-    def _check_switch(self, method: Method) -> None:
-        if self.requested_algorithm.centralized and not method.algorithm.centralized:
-            self.check_gossip(method.algorithm)
-
-    def _check_optimizer(self, method: Method) -> None:
-        """Check that a method with a graph has a rule for the optimizer. A script may declare one until it steps."""
-        needs_rule = self._world.size > 1 and method.algorithm.uses_gain
-        if needs_rule and (problem := missing_rule(self.user_optimizer)):
-            raise collective_error(problem)
-
-    def _set_method(self, method: Method) -> None:
-        self.method = method
-        algorithm = self.mixers.algorithm = self.requested_algorithm = method.algorithm
-        self.algorithm = algorithm if self._world.size > 1 else Solo()
-        self.parameters.set_averaged(self._world.size > 1 and not algorithm.centralized)
-        self.backward_passes.follow(self.algorithm)
-        self._engine_class = self._engine_class_for(algorithm)
-
-    def _engine_class_for(self, method: Algorithm) -> type[Engine]:
-        if isinstance(method, MeanGradients):
-            return GossipEngine if isinstance(method, Gossip) and self._world.size > 1 else MeanEngine
-        return AsynchronousEngine if method.asynchronous else MixingEngine
-
-    @property
-    def _awaits_engine(self) -> bool:
-        return type(self.engine) is not self._engine_class
-
-    def _follow_method(self) -> None:
-        """Let an engine run the recorded method, on all ranks together."""
-        if self._running == self.method:
-            return
-        is_new = self._awaits_engine
-        self.engine = self._world.attempt(partial(self._open_engine, self.engine if is_new else None))
-        self._engines[type(self.engine)] = self.engine
-        self._running = self.method
-        if is_new and self._loaded is not None:
-            self.engine.load_state_dict(self._loaded)
-        elif self._loaded is not None:
-            self.engine.load_feedback(self._loaded)
-
-    @torch.no_grad()
-    def _open_engine(self, old: Engine | None = None) -> Engine:
-        if old:
-            old.close()
-        # A closed engine is used again, since its communicators last as long as the optimizer.
-        engine = self._engines.get(self._engine_class) or self._engine_class(weakref.proxy(self))
-        engine.open(self.method)
-        return engine
-
-    def describe(self) -> str:
-        """Return the start-up line."""
-        graph = self.engine.mixer.schedule.name if uses_graph(self.algorithm) else None
-        return describe_method(self.method, self.user_optimizer, graph, self._world.spans_nodes)
-
-    def name_method(self) -> None:
-        """Print the start-up line if it is due."""
-        if self.names_method and self._world.rank == 0:
-            logger.info(self.describe())
-        self.names_method = False
-
     # Checkpoints
 
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
         """Return what is saved besides the optimizer's state and the parameters, which may be the replicas' mean."""
         state = self.engine.state_dict()
-        if self._running != self.method and self._loaded:
-            state = {"algorithm": None, **self._loaded}
-        elif self._loaded_gains and self.algorithm.centralized:
-            state["feedback"] = self._loaded_gains
-        # The script may have set `normalizes_gradients` since the method was chosen.
-        method = stored_name(self._choice.method(self.user_optimizer).algorithm)
-        state |= {"step_count": self.step_count, "epoch": self.epoch, "method": method}
+        if self.methods.running != self.method and self.methods.loaded:
+            state = {"algorithm": None, **self.methods.loaded}
+        elif self._replica.gains and self.algorithm.centralized:
+            state["feedback"] = self._replica.gains
+        state |= {"step_count": self.step_count, "epoch": self.epoch, "method": self.methods.stored_name()}
         state |= self.mixers.state_dict() | self.parameters.state_dict() | self.graph_progress.state_dict()
         return mark_as_mean(state) if is_of_mean else state
 
@@ -478,17 +340,8 @@ class OptimizerRunner:
         self._load_counters(state)
         self.backward_passes.reset(Stage.OWN)
         self.skipped_steps = 0
-        self._choice = self._choice.with_state(upgrade_counters(state))
-        if self.mixers.automatic:
-            self.mixers.automatic.load_state_dict(state)
-            self._is_settled = False
-        else:
-            self._choice = self._choice.with_graph(self.mixers.graph)
-        self._choose_method()
-        # Gossip knows its own replicas.
-        is_replica = upgrade_counters(state).get("method") not in (*WITH_EQUAL_REPLICAS, self.algorithm.name)
-        self._has_loaded_replica = self.step_count > 0 and is_replica
-        self._loaded_gains = state.get("feedback")
+        self.methods.follow_state(state)
+        self._replica = LoadedReplica.of(upgrade_counters(state), self.algorithm)
         self.parameters.load_state_dict(state)
         self.graph_progress.load_state_dict(state)
 
@@ -496,13 +349,13 @@ class OptimizerRunner:
         """Load only the counters and the algorithm's state."""
         self.engine.load_algorithm_state(state)
         # The root of a broadcast stands for all ranks.
-        self._has_loaded_replica = False
+        self._replica.is_own = False
         self._load_counters(state)
 
     def _load_counters(self, state: Mapping[str, Any]) -> None:
-        self._loaded = upgrade_counters(state)
-        self.step_count = int(self._loaded.get("step_count", 0))
-        self.epoch = int(self._loaded.get("epoch", 0))
+        self.methods.loaded = upgrade_counters(state)
+        self.step_count = int(self.methods.loaded.get("step_count", 0))
+        self.epoch = int(self.methods.loaded.get("epoch", 0))
         forget_undone_steps(self._number, self.step_count)
 
     # Properties
@@ -523,9 +376,32 @@ class OptimizerRunner:
         return GradientProbe(self.parameters, self.backward_passes)
 
     @property
-    def traffic(self) -> Traffic:
-        """What this process has sent so far."""
-        return reduce(Traffic.plus, [engine.traffic for engine in self._engines.values()], Traffic())
+    def method(self) -> Method:
+        """The method of the next step."""
+        return self.methods.chosen
+
+    @property
+    def requested_algorithm(self) -> Algorithm:
+        """Its algorithm."""
+        return self.methods.chosen.algorithm
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The same, except that a single replica takes plain steps."""
+        return self.methods.algorithm
+
+    @property
+    def engine(self) -> Engine:
+        """Takes the steps. After loading, it may belong to another method until the next step begins."""
+        return self.methods.engine
+
+    traffic = property(attrgetter("methods.traffic"), doc="What this process has sent so far.")
+    feedback = property(attrgetter("engine.feedback"), doc="The current `gain`, `excess_loss` and `is_delayed`.")
+    mixer = property(attrgetter("engine.mixer"), doc="Carries the averages.")
+    bits = property(attrgetter("engine.bits"), doc="The bits per value of a packed mean between nodes, or None.")
+    kept_weights = property(attrgetter("parameters.kept_weights"), doc="The weights in the optimizer's state.")
+    transport = property(attrgetter("mixers.transport.name"), doc='The library: "mpi", "nccl" or "gloo".')
+    transport_details = property(attrgetter("mixers.transport.text"), doc="Its description, and why it was chosen.")
 
     @property
     def is_shut_down(self) -> bool:

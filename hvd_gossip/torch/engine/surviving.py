@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from hvd_gossip.comm.collectives.joined_steps import announce_step, tentative_step
-from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.base import Closure, Update
 from hvd_gossip.torch.engine.gradient_probe import Clip
+from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.replica_copy import copy_replica
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 
@@ -24,8 +24,6 @@ class SurvivingRunner(OptimizerRunner):
     its missing steps alone. All make the algorithm's state anew when they meet, so that what it says of their sum holds
     again.
     """
-
-    mixer: SurvivingMixer
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -80,18 +78,17 @@ class SurvivingRunner(OptimizerRunner):
 
     @property
     def traffic(self) -> Traffic:
-        return super().traffic.plus(self._lost_traffic)
+        return self.methods.traffic.plus(self._lost_traffic)
 
     def recover(self) -> None:
         """Continue with the ranks that are left, which all call this."""
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
-        if self._running.algorithm.centralized:
+        if self.methods.running.algorithm.centralized:
             self.engine.show_common_model()
-            copy_replica(self._world, self.optimizer, self.parameters.tensors, steps.index(max(steps)))
+            copy_replica(self._world, self.optimizer, self.parameters.tensors, leader_of(steps))
         traffic = self.traffic
-        # The communicators of a closed engine still contain the dead rank.
-        self._engines = {type(self.engine): self.engine}
+        self.methods.drop_closed_engines()
         try:
             self.engine.recover()
             self._connect_monitor()

@@ -5,18 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Take
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.algorithms.gossip import has_equal_replicas
+from hvd_gossip.algorithms.method_choice import Request
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -27,7 +27,6 @@ from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 from hvd_gossip.torch.engine.base import Engine
-from hvd_gossip.torch.engine.chosen_method import Choice
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
@@ -209,31 +208,30 @@ class ShardedGossipEngine(GossipEngine, ShardedMeanEngine):
         return [Shard(tensor) if is_sharded(tensor) else tensor for tensor in tensors]
 
 
-ENGINES: dict[type[Engine], type[Engine]] = {
-    MixingEngine: ShardedMixingEngine,
-    MeanEngine: ShardedMeanEngine,
-    GossipEngine: ShardedGossipEngine,
-}
-
-
 class ShardedRunner(OptimizerRunner):
     """Runs an algorithm on this rank's shards, with the ranks that hold the same shards of the other replicas.
 
     Args:
         sharding: this rank's place.
         optimizer: the user's, with sharded parameters.
-        choice: decides on the method.
+        request: decides on the method.
         mixers: for `sharding.peers`.
         resources: of those ranks.
         names: the names of the user's parameters by id.
         arguments: the others of `OptimizerRunner`.
     """
 
+    engine_subclasses: ClassVar[Mapping[type[Engine], type[Engine]]] = {
+        MixingEngine: ShardedMixingEngine,
+        MeanEngine: ShardedMeanEngine,
+        GossipEngine: ShardedGossipEngine,
+    }
+
     def __init__(
         self,
         sharding: Sharding,
         optimizer: torch.optim.Optimizer,
-        choice: Choice,
+        request: Request,
         mixers: MixerBuilder,
         resources: Resources,
         names: Mapping[int, str],
@@ -244,14 +242,14 @@ class ShardedRunner(OptimizerRunner):
         self._view: LocalView = view
         self._plain_gradients: FlatGradients | None = None
         names = {id(self._view.shard_of(p)): names[id(p)] for p in parameters_of(optimizer)}
-        super().__init__(view, choice, mixers, resources, names, *arguments)
+        super().__init__(view, request, mixers, resources, names, *arguments)
         # The view has lists of its own, and the other shards would not follow.
         self.parameters.sorts_new_groups = False
         # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
-        self.backward_passes.allows_discarding = choice.request.is_open or not has_equal_replicas(mixers.algorithm)
+        self.backward_passes.allows_discarding = request.is_open or not has_equal_replicas(mixers.algorithm)
         # Passes in which FSDP does not synchronize are not counted, so no group may ever be complete.
         self.backward_passes.warnings.expects_mean = True
-        self.names_method &= sharding.mesh.get_local_rank() == 0
+        self.methods.prints_name &= sharding.mesh.get_local_rank() == 0
 
     @property
     def user_optimizer(self) -> torch.optim.Optimizer:
@@ -267,9 +265,6 @@ class ShardedRunner(OptimizerRunner):
 
     def _obstacle_to_balancing(self) -> Obstacle:
         return Obstacle.SHARDS
-
-    def _engine_class_for(self, method: Algorithm) -> type[Engine]:
-        return ENGINES[super()._engine_class_for(method)]
 
     def select_parameters(self) -> None:
         super().select_parameters()

@@ -109,7 +109,7 @@ class ReplicaState:
             if getattr(optimizer, "state", {}).get(parameter) == {}:
                 del optimizer.state[parameter]
         if runner:
-            runner.continue_from_mean()
+            runner.engine.continue_from_mean()
 
 
 def set_requires_grad(parameters: Iterable[Tensor], requires_grad: bool) -> None:

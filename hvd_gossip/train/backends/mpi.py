@@ -115,7 +115,7 @@ class MPIBackend(Backend):
         elif ranks.size > 1:
             self.device_text += f"; transport {self.optimizer.gossip.transport_details}"
         # The trainer itself names the method, and tells of a run that diverges or whose graph never changes.
-        self.optimizer.gossip.names_method = False
+        self.optimizer.gossip.methods.prints_name = False
         self.optimizer.gossip.reports_payoff = False
         self.optimizer.gossip.warns_of_nan = False
         self.optimizer.gossip.graph_progress.is_watching = False
@@ -225,7 +225,7 @@ class MPIBackend(Backend):
         if saved < self.group.size:
             copy_mean(self.group, self.model, saved)
         gossip = self.optimizer.gossip
-        gossip.reset_state()
+        gossip.engine.reset_state()
         self._failures = remaining_failures(self._failures, gossip.step_count)
         if self.group.rank >= saved:
             self._seed()
@@ -322,7 +322,7 @@ class MPIBackend(Backend):
     def _keep_own_norm(self) -> None:
         """Take the norm that gossip logs. Its blocking steps replace the gradients with their mean."""
         every = self._setup.config.log_every
-        if isinstance(self.stepper.algorithm, Gossip) and every and (self.position + 1) % every == 0:
+        if isinstance(self.optimizer.gossip.algorithm, Gossip) and every and (self.position + 1) % every == 0:
             self._unclipped_norm = self._gradient_norm()
 
     def _gradient_norm(self) -> Tensor | None:

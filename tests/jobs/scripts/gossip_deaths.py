@@ -24,8 +24,8 @@ from hvd_gossip.comm.transport import (
     chunks,
     dist_graph,
     group_average,
+    headers,
     packed_means,
-    votes,
 )
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
@@ -33,8 +33,8 @@ from hvd_gossip.torch.engine.mixing.feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
 POINTS = {
-    "before the vote": (votes, "start_allreduce"),
-    "after the vote": (votes.Votes, "_count_open"),
+    "before the vote": (headers, "start_allreduce"),
+    "after the vote": (headers.LateHeaders, "_receive"),
     "before the statistics": (background_means.Mean, "post"),
     "during the statistics": (background_means.Mean, "test"),
     "after the statistics": (RankFeedback, "_use"),
@@ -52,7 +52,7 @@ POINTS = {
     "during the background average": (BackgroundAverage, "_finish"),
 }
 AFTER_A_RECOVERY = {
-    "before connecting": (votes.Votes, "__init__"),
+    "before connecting": (headers.LateHeaders, "__init__"),
     "while connecting": (background_means.RankMeans, "__init__"),
     "before the meeting": (RankFeedback, "_meet"),
     "during the meeting": (CollectiveChecks, "_arrive"),
@@ -71,7 +71,7 @@ def die_at(point):
         # Graph communicators are only built in the first rounds.
         is_due = steps >= STEPS_BETWEEN_DEATHS or point in AFTER_A_RECOVERY or "graph" in point
         if point == "during the meeting":
-            is_due = arguments[0] is optimizer.gossip.feedback._votes.ranks
+            is_due = arguments[0] is optimizer.gossip.feedback._headers.ranks
         if hvd.rank() == 0 and is_due:
             if point == "during the meeting":
                 # The others now enter a blocking collective.

@@ -17,6 +17,7 @@ from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Mistakes, Step
+from hvd_gossip.mean_gradients.edits import is_checked
 from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mixing.flat_buffers import Claim
@@ -114,7 +115,6 @@ class MeanEngine(Engine):
 
     @property
     def bits(self) -> int | None:
-        """The number of bits in which the mean travels between nodes, or None if it is not packed."""
         return None if self.agreement is None or self._network.packed_depth is None else 4
 
     # Gradients
@@ -132,7 +132,7 @@ class MeanEngine(Engine):
     def _watch_gradients(self, agreement: Agreement) -> None:
         self._watched_pass = self._passes.count
         agreement.reducer.end_pass()
-        agreement.edits.watch(agreement.reducer.has_fingerprints)
+        agreement.edits.watch(agreement.reducer.has_fingerprints, is_checked(self._runner.step_count))
 
     def _forget_outdated_sample(self, agreement: Agreement) -> None:
         """Take no later gradients for edits: those of incomplete, failed or compiled passes, and of CUDA graphs."""

@@ -4,29 +4,30 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import repeat
-from operator import sub
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import checksums
+from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
+from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
 from hvd_gossip.utils.torch_internals import version_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["EqualReplicas", "options_of"]
 
-CHECKED_EVERY = 100
-"""The most steps between two comparisons of the parameters on a GPU."""
 FIRST_CHECKS = 2
 """Replicas may differ without a warning in so many steps. Optimizer states that differ show only after an update."""
 
 
 class EqualReplicas:
-    """Compares the replicas in each step, and replaces them by one of them if they differ.
+    """Replaces the replicas by one of them if they differ.
+
+    Each step compares the writes that PyTorch has counted. Values take another pass, and a wait for a GPU. They are
+    compared after such a write, in the steps of `is_checked`, and for a while after the replicas have differed.
 
     Args:
         world: the ranks.
@@ -42,6 +43,7 @@ class EqualReplicas:
         self._steps = 0
         self._versions: list[int] = []
         self._paused_until = 0
+        self._alert_until = 0
         self._pause = 0
         self._states_differ = False
         self._warnings: set[str] = set()
@@ -53,23 +55,25 @@ class EqualReplicas:
         self._steps = 0
         self._versions = []
         self._paused_until = 0
+        self._alert_until = 0
         self._states_differ |= states_differ
 
     def fingerprint(self, parameters: Sequence[Tensor], step_count: int) -> int | None:
         """Return a number that differs between replicas that may differ, or None while they are not compared."""
         if self._steps < self._paused_until:
             return None
-        # Reading the values on a GPU would take another pass, so only the writes that PyTorch has counted show here.
-        values = read_fingerprints(take_fingerprints([parameter for parameter in parameters if parameter.is_cpu]))
+        values = checksums(parameters) if is_checked(self._steps) or self._steps < self._alert_until else []
         return hash((step_count, *values, *self._count_writes(parameters)))
 
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:
-        return list(map(sub, map(version_of, parameters), self._versions))
+        return [version_of(parameter) - last for parameter, last in zip(parameters, self._versions, strict=False)]
 
     def make_equal(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, may_differ: bool) -> int:
-        """Compare all values if that is needed or due, on all ranks together. Return the common step count."""
+        """Compare all values if the fingerprints differ, on all ranks together. Return the common step count."""
         is_first = self._steps < FIRST_CHECKS
-        if not (may_differ or is_first or self._steps % CHECKED_EVERY == 0):
+        if not (may_differ or is_first):
+            if self._steps >= self._alert_until:
+                self._pause = 0
             return step_count
         values = (step_count, *checksums(parameters))
         has_written = any(self._count_writes(parameters))
@@ -78,17 +82,17 @@ class EqualReplicas:
         self._states_differ = False
         self.loaded_steps = 0
         if len(set(hashes)) == 1 and len(set(loaded_steps)) == 1 and not any(states_differ):
-            self._pause = 0
             return step_count
+        if not is_first:
+            self._alert_until = self._steps + 2 * CHECKED_EVERY
         # What a script has loaded or written counts, and shows as a counted write or else as the rarest replica.
         frequency = Counter(hashes)
         if self.averages_writes and not is_first and len(set(counts)) == 1:
             ranks = [(not written, frequency[value]) for written, value in zip(have_written, hashes, strict=True)]
             average_parameters(self._world, parameters, is_counted=ranks[self._world.rank] == min(ranks))
             return step_count
-        root = min(range(len(counts)), key=lambda r: (-loaded_steps[r], not have_written[r], frequency[hashes[r]]))
-        if is_first:
-            root = loaded_steps.index(max(loaded_steps))
+        rarities = [-frequency[value] for value in hashes]
+        root = leader_of(loaded_steps) if is_first else leader_of(loaded_steps, have_written, rarities)
         copy_replica(self._world, optimizer, parameters, root)
         if not is_first:
             # Copying takes long, and some optimizers round differently on each rank in every step.
@@ -105,7 +109,7 @@ class EqualReplicas:
     def share_options(self, optimizer: Optimizer, own_idle_steps: int) -> None:
         """Give all ranks the same hyperparameters. The scheduler of a rank that has joined stays behind."""
         idle_steps, options = zip(*self._world.allgather((own_idle_steps, options_of(optimizer))), strict=True)
-        root = idle_steps.index(min(idle_steps))
+        root = leader_of([-idle for idle in idle_steps])
         for (index, name), value in options[root].items():
             optimizer.param_groups[index][name] = value
         if any(
@@ -134,6 +138,6 @@ def options_of(optimizer: Optimizer) -> dict[tuple[int, str], Any]:
     for index, group in enumerate(optimizer.param_groups):
         for name in sorted(group):
             numbers = group[name] if isinstance(group[name], tuple) else (group[name],)
-            if all(map(isinstance, numbers, repeat((int, float)))):
+            if all(isinstance(number, int | float) for number in numbers):
                 options[index, name] = group[name]
     return options

@@ -22,12 +22,14 @@ from hvd_gossip.algorithms.look_ahead import CommonStep, excess_loss, look_ahead
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.compression.fingerprints import Fingerprints, checksums, read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.agreement import Agreement, Mistakes
-from hvd_gossip.mean_gradients.reducer import Receiver, is_sampled
+from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
+from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Owner, Update
 from hvd_gossip.torch.engine.deferred_clipping import DeferredCall, apply_calls, as_number
+from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
-from hvd_gossip.torch.engine.mean.equal_replicas import CHECKED_EVERY, options_of
+from hvd_gossip.torch.engine.mean.equal_replicas import options_of
 from hvd_gossip.torch.engine.mean.reports import OwnReport, PendingReport, Report
 from hvd_gossip.torch.engine.mixing.clipping import CLIPPED_APART
 from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale, unscale
@@ -133,7 +135,7 @@ class GossipEngine(MeanEngine):
     def _watch_gradients(self, agreement: Agreement) -> None:
         # Other edits are averaged as they are, but SGD's steps would be too short if each rank clipped by hand.
         runner = self._runner
-        if runner.may_edit_gradients and is_sampled(runner.step_count) and is_linear(runner.user_optimizer):
+        if runner.may_edit_gradients and is_checked(runner.step_count) and is_linear(runner.user_optimizer):
             super()._watch_gradients(agreement)
 
     def _describe(self, mistakes: Mistakes) -> str | None:
@@ -260,7 +262,7 @@ class GossipEngine(MeanEngine):
             with profile_range("update"):
                 timer.compute(look_ahead, self._runner.user_optimizer, factor)
         if not is_under_way:
-            # Without a second thread, the mean has to be taken while the gradients last.
+            # Without overlap, the mean has to be taken while the gradients last.
             self.finish_late_step()
 
     def _keep_as_common(self, values: Sequence[Tensor]) -> None:
@@ -322,9 +324,10 @@ class GossipEngine(MeanEngine):
         average_parameters(self._world, self._parameters.tensors, is_counted=self._has_written)
         if states_differ:
             # The scheduler of a rank that has joined stays behind.
-            own = (self._saved is None, runner.idle_steps, not self._clip_calls, self._has_written)
-            ranks, counts = zip(*self._world.allgather((own, runner.step_count)), strict=True)
-            root = ranks.index(min(ranks))
+            loaded_steps = -1 if self._saved is None else runner.step_count
+            own = (runner.step_count, loaded_steps, -runner.idle_steps, bool(self._clip_calls), not self._has_written)
+            counts, *claims = zip(*self._world.allgather(own), strict=True)
+            root = leader_of(*claims)
             copy_replica(self._world, self._parameters.optimizer, self._parameters.tensors, root)
             runner.step_count = counts[root]
         self._replicas.end_step(self._parameters.tensors)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -11,7 +10,7 @@ import numpy as np
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
-from hvd_gossip.comm.transport.bit_vote import Vote
+from hvd_gossip.comm.transport.headers import Header
 
 __all__ = ["OwnReport", "PendingReport", "Report"]
 
@@ -68,7 +67,7 @@ class PendingReport:
         self._ranks = ranks
         flags = {"finite": own.is_finite, "written": own.has_written, "kept": not own.has_written, "loaded": own.loaded}
         numbers = {"loaded": own.loaded, "options": own.options, "clipping": own.clipping, "model": own.model}
-        self._vote = Vote(ranks, flags, numbers, own.kinds)
+        self._vote = Header(ranks, flags, numbers, own.kinds)
         self._sums = np.array([own.excess, own.loss, own.norm_ratio, own.norm_ratio > 0], np.float64)
         self._request = start_allreduce(ranks.comm, self._sums, MPI.SUM)
         self.nbytes = self._vote.message.nbytes + self._sums.nbytes
@@ -78,7 +77,8 @@ class PendingReport:
         self._ranks.wait(
             lambda: self._vote.is_done() and self._request.Test(), "average its gradients (optimizer.step)"
         )
-        anyone, differ, kinds = self._vote.result()
+        anyone = self._vote.flags()
+        differ = self._vote.differences()
         excess, loss, ratio_sum, ratio_count = self._sums.tolist()
         return Report(
             any_is_finite=anyone["finite"],
@@ -88,8 +88,8 @@ class PendingReport:
             loads_differ=differ["loaded"],
             clipping_differs=differ["clipping"],
             updates_differ=differ["options"] or differ["clipping"] or differ["model"],
-            kinds=kinds,
-            checksum=zlib.crc32(self._vote.message.tobytes()),
+            kinds=self._vote.bits(),
+            checksum=self._vote.checksum(),
             excess=excess / self._ranks.size,
             loss=loss / self._ranks.size,
             norm_ratio=ratio_sum / max(1, ratio_count),

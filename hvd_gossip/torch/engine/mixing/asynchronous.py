@@ -11,7 +11,7 @@ from hvd_gossip.algorithms.adpsgd import decayed_for
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.runtime.failures import failures_ignored
-from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.comm.transport.headers import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.engine.base import Closure, Owner, Update

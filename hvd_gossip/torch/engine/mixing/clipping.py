@@ -2,8 +2,8 @@
 
 Each call of `clip_grad_norm_` averages the ranks' sketches, so whatever the script does afterwards sees allreduce's
 factor. A rank without data makes no call, and a script that never clips must not get a barrier. So the ranks *meet*
-in a nonblocking allreduce of three flags: in each call, at the start of a step, and again before its update, since a
-closure or a hook may clip too.
+by a header of three flags: in each call, at the start of a step, and again before its update, since a closure or a hook
+may clip too.
 
 A rank that has no call to make *leaves* without waiting, unless it knows that the script clips. If it stays, it
 contributes zeros to the calls of the others. Each of the two rounds of a step ends with the first meeting that some
@@ -15,10 +15,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import repeat
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,7 +25,7 @@ from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.background_means import Guard, Mean, RankMeans
+from hvd_gossip.comm.transport.headers import MAX_OPEN, Guard, Header, LateHeaders
 from hvd_gossip.mean_gradients.buckets import Buckets
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mixing.dtypes import accumulation_dtype
@@ -38,8 +36,6 @@ from hvd_gossip.torch.engine.non_finite import loss_scale
 
 __all__ = ["CommonClipping", "own_factor"]
 
-MAX_UNREAD = 64
-"""A rank reads the result of a meeting that it has left this many meetings later."""
 CHECK_STEPS = 16
 """Edits of the gradients are checked this often, and at each power of two. A check may wait for all ranks and a GPU."""
 ADVICE = (
@@ -74,10 +70,10 @@ class CommonClipping:
     """
 
     def __init__(self, world: World, guard: Guard, runner: Owner) -> None:
-        self._means = RankMeans(world, guard)
+        self._headers = LateHeaders(world, guard)
         self._guard = guard
         self._runner = runner
-        self._unread: deque[Mean] = deque()
+        self._unread: deque[Header] = deque()
         self._is_first_step = True
         self._has_seen_call = False
         self._has_seen_edit = False
@@ -89,7 +85,7 @@ class CommonClipping:
 
     def follow_parameters(self) -> None:
         """Check the gradients of the parameters that are trained now."""
-        self._edits = EditCheck(Buckets(self._runner.parameters.tensors, part=1), self._means.ranks)
+        self._edits = EditCheck(Buckets(self._runner.parameters.tensors, part=1), self._headers.ranks)
         self._runner.gradient_probe.restrict(self._edits)
 
     @property
@@ -102,7 +98,7 @@ class CommonClipping:
     def watch_gradients(self) -> None:
         """Sample the gradients after the last backward pass."""
         self._watched_pass = self._runner.backward_passes.count
-        self._edits.watch(has_fingerprints=False)
+        self._edits.watch(has_fingerprints=False, is_due=True)
 
     def clip(self, clip: Clip, average: Average) -> None:
         """Scale the gradients so that a call, which is about to apply its own factor, applies the common one."""
@@ -173,24 +169,18 @@ class CommonClipping:
 
     def _meet(self, own: Flags) -> Flags:
         """Return what at least one rank has said. A rank that leaves knows only its own flags."""
-        meeting = self._means.start(np.array(own, np.float32).copy)
-        self._unread.append(meeting)
-        self._means.progress()
-        anyone = own
-        while len(self._unread) > (MAX_UNREAD if own.leaves else 0):
-            anyone = self._read(self._unread.popleft())
-        return own if own.leaves else anyone
-
-    def _read(self, meeting: Mean) -> Flags:
         with stall.advising(ADVICE):
-            parts = meeting.wait()
-        if np.isnan(parts).any():
+            header = self._headers.send(own._asdict(), {}, waits=not own.leaves)
+        if header is None:
             # A rank has died, or this one is making up for steps that the others have taken.
             return Flags(leaves=True)
-        anyone = Flags(*(parts > 0).tolist())
-        self._has_seen_call |= anyone.calls
-        self._has_seen_edit |= anyone.has_edited
-        return anyone
+        self._unread.append(header)
+        # A header may have arrived sooner, but what a rank knows must not depend on timing.
+        while len(self._unread) > (MAX_OPEN if own.leaves else 0):
+            earlier = self._unread.popleft()
+            self._has_seen_call |= earlier.any("calls")
+            self._has_seen_edit |= earlier.any("has_edited")
+        return own if own.leaves else Flags(**header.flags())
 
     def _common_factor(self, report: Tensor, average: Average) -> Tensor:
         average(report.view(-1))
@@ -219,7 +209,7 @@ def matrices_of(parameters: Sequence[Tensor], clip: Clip, like: Tensor) -> list[
             gradients[index] = like.expand(1, real_length(parameters[index]))
         elif gradient.dtype.is_complex or gradient.device != device:
             gradients[index] = real(gradient).to(device)
-    return list(map(Tensor.reshape, gradients, repeat(1), repeat(-1)))
+    return [gradient.reshape(1, -1) for gradient in gradients]
 
 
 def scale(gradients: Sequence[Tensor], factor: Tensor) -> None:

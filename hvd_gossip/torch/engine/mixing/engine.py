@@ -31,7 +31,7 @@ from hvd_gossip.algorithms.runner import Runner
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.background_means import RankMeans
+from hvd_gossip.comm.transport.headers import LateHeaders
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mean_gradients.agreement import Call
@@ -104,7 +104,7 @@ class MixingEngine(Runner, Engine):
 
     def _connect_missing(self) -> None:
         with self._resources.collect():
-            self._missing = MissingGradients(RankMeans(self._world, self._guard))
+            self._missing = MissingGradients(LateHeaders(self._world, self._guard))
 
     @property
     def _clipping_ranks(self) -> World:
@@ -197,7 +197,7 @@ class MixingEngine(Runner, Engine):
         runner.name_method()
         self._parameters.trained.begin_step(self.optimizer)
         updates = self._prepare_gradients(scaler)
-        kept_weights = self.kept_weights
+        kept_weights = self._parameters.kept_weights
         if kept_weights.names:
             kept_weights.begin(self.optimizer)
         result = None
@@ -231,8 +231,8 @@ class MixingEngine(Runner, Engine):
 
     def _update(self, update: Update, closure: Closure | None) -> Any:
         """Return the result of the wrapped optimizer's step."""
-        if self.kept_weights.is_needed:
-            update = partial(self.kept_weights.update, self._runner.user_optimizer, update)
+        if self._parameters.kept_weights.is_needed:
+            update = partial(self._parameters.kept_weights.update, self._runner.user_optimizer, update)
         if not (self.gain_loop or self._shares_clipping or self._fills_gradients):
             return update() if closure is None else update(closure)
         try:

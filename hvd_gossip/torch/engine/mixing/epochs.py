@@ -6,7 +6,7 @@ from functools import partial
 
 from hvd_gossip.comm.collectives.epoch_votes import EpochVotes
 from hvd_gossip.comm.runtime.collective_checks import collective_error
-from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.comm.transport.headers import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import may_follow_epoch
 from hvd_gossip.torch.engine.base import Owner

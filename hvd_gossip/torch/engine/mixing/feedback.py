@@ -15,11 +15,13 @@ from hvd_gossip.algorithms.feedback.optimizer_kinds import normalizes
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.background_means import Guard, RankMeans
-from hvd_gossip.comm.transport.votes import Votes
+from hvd_gossip.comm.transport.background_means import RankMeans
+from hvd_gossip.comm.transport.headers import Guard, LateHeaders
+from hvd_gossip.migrations.few_bits import has_delayed_squares
 from hvd_gossip.migrations.states import upgrade_feedback
 from hvd_gossip.torch.engine.base import Closure
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
 from hvd_gossip.utils.torch_internals import (
     has_step_hooks,
@@ -52,11 +54,10 @@ class RankFeedback(Feedback):
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
         self._guard = guard
-        self._votes = Votes(self._world)
+        self._headers = LateHeaders(self._world, guard)
         self._wants_meeting = True
-        means = RankMeans(self._world, guard)
-        self._missing = MissingGradients(means)
-        return means
+        self._missing = MissingGradients(self._headers)
+        return RankMeans(self._world, guard)
 
     def recover(self, guard: Guard) -> None:
         """Go on with the ranks that are left, which all call this."""
@@ -66,13 +67,13 @@ class RankFeedback(Feedback):
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
         if self.measurements.is_asynchronous:
             return False
-        is_unanimous = self._guard(partial(self._votes.is_unanimous, self._wants_meeting, self._checksum()))
+        is_unanimous = self._headers.is_unanimous(self._wants_meeting, self._checksum())
         if is_unanimous is None or (is_unanimous and not self._guard(self._meet)):
             # A rank has died, and those that are left meet once they take their steps together again.
             return False
         self._wants_meeting = False
         self._loaded = None
-        return bool(is_unanimous)
+        return is_unanimous
 
     def _checksum(self) -> int:
         """Return a hash of what decides which messages this step sends; integers hash alike in all processes."""
@@ -82,11 +83,11 @@ class RankFeedback(Feedback):
     def _meet(self) -> bool:
         state = self.state_dict()
         own = (state["loop"]["step"], digest(shared_part(state)), state["rank"] == self._world.rank)
-        steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
+        steps, digests, are_own = zip(*self._headers.ranks.allgather(own), strict=True)
         if len(set(digests)) > 1 or not all(are_own):
             # The sums that were under way need the part of each rank.
             common: dict[str, Any] = {**state, "pending": [], "squares": None}
-            state = self._votes.ranks.bcast(common, root=steps.index(max(steps)))
+            state = self._headers.ranks.bcast(common, root=leader_of(steps))
         super().load_state_dict(state)
         return True
 
@@ -140,7 +141,7 @@ class RankFeedback(Feedback):
     def after_error(self) -> None:
         """Leave the optimizer usable after its step has raised an error."""
         self.second_moments.after_error()
-        self._update_of(0).restore_options()
+        self.update_of(0).restore_options()
         self._stepping = None
         self._lists.clear()
         self._missing.remove()
@@ -182,9 +183,7 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     """Return the entries of a saved state that later decisions depend on, and that all ranks therefore share."""
     loop = [state["loop"][name] for name in ("step", "due", "last_used")]
     pending = [measurement["step"] for measurement in state["pending"]]
-    squares = state["squares"] or {}
-    has_squares = bool(squares.get("delayed") or "packed" in squares)
-    return [loop, pending, state["gains"], state["gain_cap"], state["clipping"], has_squares]
+    return [loop, pending, state["gains"], state["gain_cap"], state["clipping"], has_delayed_squares(state["squares"])]
 
 
 @contextmanager

@@ -8,25 +8,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.transport.background_means import Mean, RankMeans
+from hvd_gossip.comm.transport.headers import Header, LateHeaders
 
 __all__ = ["MissingGradients"]
 
 
 class MissingGradients:
-    """Tells all ranks which gradients this one has. Only a rank that lacks a gradient needs the answer.
+    """Tells all ranks which gradients this one has. Only a rank that lacks a gradient needs the answer."""
 
-    Args:
-        means: takes the means over all ranks, in the background.
-    """
-
-    def __init__(self, means: RankMeans) -> None:
-        self._means = means
-        self._unread: deque[Mean] = deque(maxlen=16)
+    def __init__(self, headers: LateHeaders) -> None:
+        self._headers = headers
+        self._unread: deque[Header] = deque(maxlen=16)
         self._is_needed_elsewhere = False
         self._filled: list[Tensor] | None = None
 
@@ -41,24 +36,23 @@ class MissingGradients:
             return
         self._filled = []
         gradients = [None if skips else parameter.grad for parameter in parameters]
-        is_present = [gradient is not None for gradient in gradients]
         is_sparse = [gradient is not None and gradient.is_sparse for gradient in gradients]
-        mean = self._means.start(np.array(is_present + is_sparse, np.float32).copy)
-        self._means.progress()
-        self._unread.append(mean)
-        is_needed = not skips and not all(is_present)
+        is_dense = [gradient is not None and not sparse for gradient, sparse in zip(gradients, is_sparse, strict=True)]
+        is_needed = not skips and any(gradient is None for gradient in gradients)
         # A nonblocking allreduce advances only inside MPI, so the others must not go on computing while a rank waits.
-        if is_needed or self._is_needed_elsewhere:
-            mean.wait()
-        while self._unread and self._unread[0].is_done():
-            present, _ = self._unread.popleft().wait().reshape(2, -1)
-            self._is_needed_elsewhere = bool((present < 1).any())
+        waits = is_needed or self._is_needed_elsewhere
+        header = self._headers.send({"is_needed": is_needed}, {}, is_dense + is_sparse, waits=waits)
+        if header is None:
+            return
+        self._unread.append(header)
+        while self._unread and self._unread[0].has_arrived:
+            self._is_needed_elsewhere = self._unread.popleft().any("is_needed")
         if not is_needed:
             return
-        # The mean is NaN if a rank has died, and then nothing is filled in.
-        for parameter, present, sparse in zip(parameters, *mean.wait().reshape(2, -1), strict=True):
-            if present > 0 and parameter.grad is None:
-                parameter.grad = sparse_zeros(parameter) if sparse == present else torch.zeros_like(parameter)
+        bits = header.bits()
+        for parameter, dense, sparse in zip(parameters, bits, bits[len(parameters) :], strict=False):
+            if (dense or sparse) and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter) if dense else sparse_zeros(parameter)
                 self._filled.append(parameter)
 
     def remove(self) -> None:

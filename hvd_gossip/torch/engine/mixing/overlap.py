@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.wide_parameters import WideParameters
+from hvd_gossip.torch.engine.base import Engine
 from hvd_gossip.utils.torch_internals import (
     disable_dynamo,
     is_compiling_full_graph,
@@ -41,10 +42,9 @@ class Steps(Protocol):
 
     @property
     def is_shut_down(self) -> bool: ...
+    @property
+    def engine(self) -> Engine: ...
     def start(self) -> None: ...
-    def finish(self) -> None: ...
-    def stop_overlapping(self) -> None: ...
-    def wait_for(self, parameters: Iterable[Tensor]) -> None: ...
 
 
 _runners: weakref.WeakValueDictionary[int, Steps] = weakref.WeakValueDictionary()
@@ -56,7 +56,7 @@ def yields_to_full_graph(key: int) -> bool:
     if not is_compiling_full_graph():
         return False
     if runner := _runners.get(key):
-        runner.stop_overlapping()
+        runner.engine.stop_overlapping()
     return True
 
 
@@ -107,14 +107,14 @@ def overlap_exchanges(model: nn.Module, runner: Steps, parts: Sequence[nn.Module
 
     def before_forward(runner: Steps, module: nn.Module) -> None:
         if rest is None:
-            runner.finish()
+            runner.engine.finish()
         else:
-            runner.wait_for(rest)
+            runner.engine.wait_for(rest)
         # `torch.func` lets nobody write to tensors from outside; the step then does the whole average.
         if module.training and torch.is_grad_enabled() and not (_paused or is_in_transform()):
             runner.start()
 
-    before_part = Hook(runner, lambda runner, part: runner.wait_for(part.parameters()))
+    before_part = Hook(runner, lambda runner, part: runner.engine.wait_for(part.parameters()))
     handles = [part.register_forward_pre_hook(before_part) for part in parts]
     handles.append(model.register_forward_pre_hook(Hook(runner, before_forward)))
     for handle in handles:

@@ -11,7 +11,7 @@ from typing import Any
 from hvd_gossip.algorithms.base import Algorithm, State
 from hvd_gossip.comm.mixers.streaming import PartialAverage
 from hvd_gossip.comm.runtime.world import Resources
-from hvd_gossip.comm.transport.votes import Votes
+from hvd_gossip.comm.transport.headers import LateHeaders
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.layout import Slot
@@ -34,7 +34,7 @@ class StateWrites:
 
     def __init__(self, resources: Resources) -> None:
         self._resources = resources
-        self._votes: Votes | None = None
+        self._headers: LateHeaders | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -97,16 +97,16 @@ class StateWrites:
 
     def is_replaced_everywhere(self) -> bool:
         """Return whether all ranks have replaced parameters since the last call. All ranks call this together."""
-        if self._votes is None:
+        if self._headers is None:
             with self._resources.collect():
-                self._votes = Votes(self._resources.world)
+                self._headers = LateHeaders(self._resources.world)
         has_replaced = self.has_replaced
         self.has_replaced = False
-        return self._votes.is_unanimous(has_replaced)
+        return bool(self._headers.is_unanimous(has_replaced))
 
     def disconnect(self) -> None:
         """Drop the communicator of `is_replaced_everywhere`, because a rank has died."""
-        self._votes = None
+        self._headers = None
 
     def state_dict(self) -> Mapping[str, Any] | None:
         """Return what is needed to find the same writes after a restart, or None if none were ever looked for."""

@@ -11,7 +11,7 @@ implementations:
     label: CHOCO-SGD
     algorithm: "choco:compressor=sign"
     graph: ring
-    search: {algorithm.gamma: [0.25, 0.5, 1]    # 1 is the largest valid value}
+    search: {algorithm.gamma: [0.25, 0.5, 1]}  # 1 is the largest valid value
   squeeze:
     label: DeepSqueeze (ours)
     algorithm: deep_squeeze

@@ -38,8 +38,8 @@ KEPT_BY_BASE = 0
 def table_rows() -> dict[str, list[str]]:
     """Return the columns of the table of requirements and costs by algorithm."""
     text = PAGE.read_text()
-    lines = text[text.index("Requirements and costs\n") : text.index(".. [1]")].splitlines()
-    cells = [re.split(r"\s{2,}", line.strip()) for line in lines if line.startswith("``")]
+    _, _, body, *_ = re.split(r"(?m)^=[= ]+$", text[text.index("Requirements and costs\n") :])
+    cells = [re.split(r"\s{2,}", line) for line in body.strip().splitlines()]
     return {row[0].strip("`"): row[1:] for row in cells}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
@@ -113,10 +114,22 @@ class DirichletSampler(EpochSampler):
             fill_empty_shards(counts)
         shard = [members[row[:rank].sum() :][: row[rank]] for members, row in zip(classes, counts, strict=True)]
         self.indices = np.concatenate(shard)
+        self._samples_before = int(counts[:, :rank].sum())
+        self._all_samples = len(order)
+        self._shuffle = partial(shuffled_by, self.indices, seed, 1, rank)
         count = len(self.indices)
         length = count and (length or count)
-        shuffle = partial(shuffled_by, self.indices, seed, 1, rank)
-        super().__init__(partial(epoch_order, shuffle, count, length), length)
+        super().__init__(partial(epoch_order, self._shuffle, count, length), length)
+
+    def share_of(self, total: int) -> int:
+        """Return this replica's part of a number that is divided in proportion to the sizes of the shards."""
+        end = self._samples_before + len(self.indices)
+        return total * end // self._all_samples - total * self._samples_before // self._all_samples
+
+    def in_proportion(self, total: int) -> EpochSampler:
+        """Return this replica's part of `total` samples that represent the training set, or of all of its samples."""
+        length = self.share_of(min(total, self._all_samples))
+        return EpochSampler(partial(epoch_order, self._shuffle, len(self.indices), length), length)
 
 
 def fill_empty_shards(counts: np.ndarray) -> None:
@@ -266,6 +279,12 @@ class Batches:
 
     def __len__(self) -> int:
         return count_batches(len(self.sampler), self.batch_size, self._minimum)
+
+    def with_sampler(self, sampler: EpochSampler) -> Batches:
+        """Return batches of the same size from other samples."""
+        other = copy.copy(self)
+        other.sampler = sampler
+        return other
 
     def indices(self, epoch: int) -> list[list[int]]:
         """Return the samples of the batches of one epoch."""

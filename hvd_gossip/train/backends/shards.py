@@ -17,7 +17,7 @@ from hvd_gossip.tasks.datasets import augmented
 from hvd_gossip.train.backends.accumulation import MicroBatches
 from hvd_gossip.train.backends.label_weights import Count
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
-from hvd_gossip.train.backends.sampling import Batches
+from hvd_gossip.train.backends.sampling import Batches, DirichletSampler
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.batches import map_tensors
@@ -239,28 +239,36 @@ class Shards:
         self._follow_dealt()
 
     def all_inputs(self, epoch: int) -> Iterator[Iterator[Any]]:
-        """Yield the inputs of a whole epoch, replica by replica."""
+        """Yield the inputs of a whole epoch, replica by replica, for BatchNorm's statistics of the final model."""
         # After a death there are more shards than replicas, until the next epoch begins.
-        for batches, generator in zip(self.batches, cycle(self.generators)):
+        for (batches, _), generator in zip(self._calibration(), cycle(self.generators)):
             loaded = self._loader.load(map(BatchKey, batches.epoch(epoch), repeat(epoch)))
             yield self._inputs_of(loaded, generator, batches.rank, epoch)
 
     def first_keys(self, epoch: int) -> Iterator[BatchKey]:
         """Yield the first batches of an epoch, replica by replica, for BatchNorm's statistics in an evaluation."""
-        for batches in self.batches:
-            yield from map(BatchKey, batches.epoch(epoch), repeat(epoch, self._count_first(batches)))
+        for batches, count in self._calibration():
+            yield from map(BatchKey, batches.epoch(epoch), repeat(epoch, count))
 
     def first_inputs(self, epoch: int, loaded: Iterator[Batch]) -> Iterator[list[Any]]:
         """Yield the inputs of each replica, from batches that begin with those of `first_keys`."""
-        for batches in self.batches:
+        for batches, count in self._calibration():
             # Training has a generator of its own, which an evaluation must not advance.
             generator = torch.Generator().manual_seed(self._seed + 3_000_017 * (batches.rank + 1) + epoch)
-            yield list(self._inputs_of(islice(loaded, self._count_first(batches)), generator, batches.rank, epoch))
+            yield list(self._inputs_of(islice(loaded, count), generator, batches.rank, epoch))
 
     def _inputs_of(self, loaded: Iterable[Batch], generator: torch.Generator, rank: int, epoch: int) -> Iterator[Any]:
         batches = chain.from_iterable(step.batches if isinstance(step, MicroBatches) else [step] for step in loaded)
         for step, batch in enumerate(batches, start=1):
             yield self._inputs(batch, generator, rank, epoch, step)
 
-    def _count_first(self, batches: Batches) -> int:
-        return min(len(batches), -(-CALIBRATION_SAMPLES // (self.size * batches.batch_size)))
+    def _calibration(self) -> Iterator[tuple[Batches, int]]:
+        """Yield each replica's batches for BatchNorm's statistics, and how many of them an evaluation takes."""
+        for batches in self.batches:
+            count = -(-CALIBRATION_SAMPLES // (self.size * batches.batch_size))
+            sampler = batches.sampler
+            if isinstance(sampler, DirichletSampler) and self._epoch_samples:
+                # Training repeats small shards and cuts large ones, which would misrepresent the training set.
+                batches = batches.with_sampler(sampler.in_proportion(self._epoch_samples))
+                count = sampler.share_of(count * self.size)
+            yield batches, min(count, len(batches))

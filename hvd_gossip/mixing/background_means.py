@@ -10,17 +10,34 @@ import numpy as np
 __all__ = ["BackgroundMeans", "PendingMean", "SimulatedMeans"]
 
 
-class PendingMean(Protocol):
-    """A mean that has been started."""
+class PendingMean:
+    """A mean that has been started.
+
+    Args:
+        compute: returns the `contribution`, and is called at most once.
+
+    Attributes:
+        result: the mean, or None until it has arrived.
+    """
+
+    def __init__(self, compute: Callable[[], np.ndarray]) -> None:
+        self._compute = compute
+        self._contribution: np.ndarray | None = None
+        self.result: np.ndarray | None = None
 
     def contribution(self) -> np.ndarray:
         """Return the sum of the vectors of this process's replicas; it waits for no other process."""
+        if self._contribution is None:
+            self._contribution = self._compute()
+        return self._contribution
 
     def is_done(self) -> bool:
-        """Return whether `wait` would return at once."""
+        """Return whether the result has arrived."""
+        return self.result is not None
 
     def wait(self) -> np.ndarray:
         """Return the mean; it is NaN if a rank has died meanwhile."""
+        return np.full_like(self.contribution(), np.nan) if self.result is None else self.result
 
 
 class BackgroundMeans(Protocol):
@@ -38,29 +55,15 @@ class BackgroundMeans(Protocol):
         """Advance the means that are under way, without waiting."""
 
 
-class FinishedMean(NamedTuple):
-    """The mean of replicas that are all in this process."""
-
-    total: np.ndarray
-    size: int
-
-    def contribution(self) -> np.ndarray:
-        return self.total
-
-    def is_done(self) -> bool:
-        return True
-
-    def wait(self) -> np.ndarray:
-        return self.total / self.size
-
-
 class SimulatedMeans(NamedTuple):
     """The means of so many replicas in one process."""
 
     size: int
 
     def start(self, contribution: Callable[[], np.ndarray], is_ready: Callable[[], bool] = bool) -> PendingMean:
-        return FinishedMean(contribution(), self.size)
+        mean = PendingMean(contribution)
+        mean.result = mean.contribution() / self.size
+        return mean
 
     def progress(self) -> None:
         """Do nothing: every mean is finished when it starts."""

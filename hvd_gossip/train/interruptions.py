@@ -110,7 +110,7 @@ def tell_past_launcher(text: str) -> None:
             os.close(descriptor)
 
 
-class Interruptions:
+class Interruptions(StopSignal):
     """Finds out, at the same step on all processes, that one of them wants a checkpoint or the end.
 
     Args:
@@ -129,22 +129,15 @@ class Interruptions:
         describe_saved: Callable[[], str] = str,
         wants_checkpoint: Callable[[], bool] = lambda: False,
     ) -> None:
+        super().__init__(self._tell_user)
         self._describe_saved = describe_saved
         self._is_first = is_first
         self._compare = compare
         self._has_diverged = has_diverged
         self._wants_checkpoint = wants_checkpoint
-        self._signal = StopSignal(self._announce)
         self._votes = VoteSchedule()
 
-    def __enter__(self) -> Interruptions:
-        self._signal.__enter__()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._signal.__exit__()
-
-    def _announce(self, number: int) -> None:
+    def _tell_user(self, number: int) -> None:
         if not self._is_first() or link.folder():
             return
         # `print` must not be called while the interrupted code is printing.
@@ -156,12 +149,12 @@ class Interruptions:
     @property
     def is_interrupted(self) -> bool:
         """Whether this process has received Ctrl-C."""
-        return self._signal.received == signal.SIGINT
+        return self.received == signal.SIGINT
 
     @property
     def has_signal(self) -> bool:
         """Whether this process has received a signal to stop."""
-        return self._signal.received is not None
+        return self.received is not None
 
     def wants_to_stop(self) -> bool:
         """Return whether a signal or the launcher has asked this process to stop."""

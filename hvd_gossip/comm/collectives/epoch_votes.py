@@ -14,7 +14,6 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from hvd_gossip.comm.runtime import tree
-from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice
 from hvd_gossip.comm.runtime.world import World
 
@@ -44,7 +43,7 @@ class EpochVotes:
 
     def __init__(self, world: World) -> None:
         world.barrier(PURPOSE)
-        self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("epochs"))
+        self.ranks = world.own_checks("epochs")
         # Only such waits answer ranks that have joined, which the peers of a shard need too.
         self.ranks.needs_all = world.needs_all or not world.may_lose_ranks
         self.epoch: int | None = None

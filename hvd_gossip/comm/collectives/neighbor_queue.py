@@ -19,7 +19,7 @@ from hvd_gossip.comm.collectives.matching import compare_next, compare_pair
 from hvd_gossip.comm.collectives.operation import CollectiveError, Operation, Plan, Request
 from hvd_gossip.comm.collectives.process_set import prepare_global_set
 from hvd_gossip.comm.runtime import progress_thread
-from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread
 from hvd_gossip.comm.runtime.stall import StallContext, Waiting
 from hvd_gossip.comm.runtime.world import World
@@ -47,7 +47,7 @@ class Channel:
         self.slices = CliqueTransport(self.graphs, MpiBackend(size, ranks.latency), None)
         self.dynamic = PointToPointAverage(ranks.duplicate(), size)
         # Operations also run in the background, while the main thread uses the world's own communicator.
-        self.checks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("neighbor operations"))
+        self.checks = ranks.own_checks("neighbor operations")
         self._calls = 0
         self._calls_of_pairs = Counter[str]()
 

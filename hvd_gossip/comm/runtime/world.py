@@ -151,6 +151,12 @@ class World(CollectiveChecks):
         self.register_cleanup(partial(retire, comm))
         return comm
 
+    def own_checks(self, kind: str) -> CollectiveChecks:
+        """Return the same ranks on a `duplicate`, for one kind of exchange. A deadlock in it ends the job."""
+        checks = CollectiveChecks(self.duplicate(), self.name and self.unique_name(kind))
+        checks.needs_all = self.needs_all
+        return checks
+
     def split(self, color: int, key: int | None = None, is_inspected: bool = False) -> World:
         """Return the ranks with the same color, ordered by key or rank, on a communicator that ends with this one.
 

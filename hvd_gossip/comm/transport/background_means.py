@@ -13,7 +13,8 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.headers import Guard
+from hvd_gossip.comm.transport.headers import Guard, take_arrived
+from hvd_gossip.mixing.background_means import PendingMean
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Request
@@ -21,45 +22,29 @@ if TYPE_CHECKING:
 __all__ = ["Mean", "RankMeans"]
 
 
-class Mean:
-    """One mean; see `hvd_gossip.mixing.background_means.PendingMean`."""
+class Mean(PendingMean):
+    """A mean that is sent once its contribution is ready."""
+
+    total: np.ndarray
 
     def __init__(self, means: RankMeans, compute: Callable[[], np.ndarray], is_ready: Callable[[], bool]) -> None:
+        super().__init__(compute)
         self._means = means
-        self._compute = compute
         self.is_ready = is_ready
-        self._contribution: np.ndarray | None = None
-        self._result: np.ndarray | None = None
         self.request: Request | None = None
-        self._total: np.ndarray
-
-    def contribution(self) -> np.ndarray:
-        """Return this rank's vector."""
-        if self._contribution is None:
-            self._contribution = self._compute()
-        return self._contribution
 
     def post(self, ranks: CollectiveChecks) -> None:
         """Start the allreduce."""
-        self._total = self.contribution().copy()
-        self.request = start_allreduce(ranks.comm, self._total, MPI.SUM)
+        self.total = self.contribution().copy()
+        self.request = start_allreduce(ranks.comm, self.total, MPI.SUM)
 
-    def test(self, size: int) -> bool:
-        """Return whether the allreduce is complete, and take its result if so."""
-        if self.request is None or not self.request.Test():
-            return False
-        self._result = self._total / size
-        return True
-
-    def is_done(self) -> bool:
-        """Return whether the result has arrived."""
-        return self._result is not None
+    def test(self) -> bool:
+        """Return whether the allreduce is complete."""
+        return self.request is not None and self.request.Test()
 
     def wait(self) -> np.ndarray:
-        """Return the mean, or NaN if a rank has died."""
-        if self._result is None:
-            self._means.wait_for(self)
-        return np.full_like(self.contribution(), np.nan) if self._result is None else self._result
+        self._means.wait_for(self)
+        return super().wait()
 
 
 class RankMeans:
@@ -71,8 +56,7 @@ class RankMeans:
     """
 
     def __init__(self, world: World, guard: Guard) -> None:
-        self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("statistics"))
-        self.ranks.needs_all = world.needs_all
+        self.ranks = world.own_checks("statistics")
         self._guard = guard
         self._open: deque[Mean] = deque()
 
@@ -95,16 +79,11 @@ class RankMeans:
                 if not mean.is_ready():
                     break
                 mean.post(self.ranks)
-        try:
-            while self._open and self._open[0].test(self.ranks.size):
-                self._open.popleft()
-        except MPI.Exception:
-            # A failed request counts as complete in the next test, but its result is meaningless.
-            self._open.clear()
-            raise
+        for mean in take_arrived(self._open, Mean.test):
+            mean.result = mean.total / self.ranks.size
 
     def wait_for(self, mean: Mean) -> None:
-        """Wait for a mean, and for those before it, unless it was never sent or has failed."""
+        """Wait for a mean, and for those before it, unless it has arrived, was never sent or has failed."""
         if mean not in self._open:
             return
         # Only a host that is several steps ahead of its GPU has to wait for it here.

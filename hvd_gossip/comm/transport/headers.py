@@ -8,10 +8,10 @@ from __future__ import annotations
 import threading
 import zlib
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from operator import call
+from operator import call, methodcaller
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.world import World
 
-__all__ = ["MAX_OPEN", "Guard", "Header", "LateHeaders"]
+__all__ = ["MAX_OPEN", "Guard", "Header", "LateHeaders", "take_arrived"]
 
 MASK = 2**32 - 1
 MAX_OPEN = 64
@@ -98,6 +98,17 @@ class Header:
         return np.unpackbits(self.message[8 * len(self._numbers) :], count=count).view(bool).tolist()
 
 
+def take_arrived[T](reductions: deque[T], test: Callable[[T], bool], keep: int = 0) -> Iterator[T]:
+    """Remove and yield the oldest of some open reductions while they are complete, until `keep` are left."""
+    try:
+        while len(reductions) > keep and test(reductions[0]):
+            yield reductions.popleft()
+    except MPI.Exception:
+        # A failed request counts as complete in the next test, but its result is meaningless.
+        reductions.clear()
+        raise
+
+
 class LateHeaders:
     """Headers that arrive in the background, in the order in which they are sent. All ranks create it together.
 
@@ -114,8 +125,7 @@ class LateHeaders:
 
     def __init__(self, world: World, guard: Guard = call) -> None:
         world.barrier("take its first step")
-        self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("headers"))
-        self.ranks.needs_all = world.needs_all
+        self.ranks = world.own_checks("headers")
         self._guard = guard
         self._open: deque[Header] = deque()
         self._ranks_disagree = False
@@ -151,15 +161,9 @@ class LateHeaders:
 
     def _receive(self, count: int) -> int:
         """Take the headers that have arrived, until this many are open. Return the number of open ones."""
-        try:
-            while len(self._open) > count and self._open[0].is_done():
-                header = self._open.popleft()
-                header.has_arrived = True
-                self._ranks_disagree |= any(header.differences().values())
-        except MPI.Exception:
-            # A failed request counts as complete in the next test, but its result is meaningless.
-            self._open.clear()
-            raise
+        for header in take_arrived(self._open, methodcaller("is_done"), keep=count):
+            header.has_arrived = True
+            self._ranks_disagree |= any(header.differences().values())
         return len(self._open)
 
     def _check(self) -> None:

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms.kept_weights import STARTING_POINT
-from hvd_gossip.algorithms.optimizer_state import ReplicaMean
 from hvd_gossip.comm.collectives.joined_steps import taking_skipped_steps
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
@@ -32,6 +31,7 @@ from hvd_gossip.torch.engine.registry import (
     replacing,
     show_common_models,
 )
+from hvd_gossip.torch.engine.replica_copy import common_keys, counted_mean
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
 from hvd_gossip.utils.tensors import buckets_of, norms
 from hvd_gossip.utils.torch_internals import non_persistent_buffers, own_buffers
@@ -145,8 +145,7 @@ def take_means(ranks: World, parts: Parts, kept: Mapping[tuple[int, str, int], T
     keys = {key for key in kept if key[1] != STARTING_POINT}
     if ranks.allreduce_sum([len(keys)], "average the weights of its optimizer")[0]:
         # A rank that has had no gradient yet has no such weights.
-        common = keys.intersection(*ranks.allgather(keys))
-        allreduce.means_(ranks, [kept[key] for key in sorted(common)])
+        allreduce.means_(ranks, [kept[key] for key in common_keys(ranks, keys)])
 
 
 @contextmanager
@@ -402,9 +401,6 @@ def copy_mean(world: World, model: nn.Module, count: int) -> None:
     """
     check_averageable(model, "the mean replica")
     for tensor in averageable(model):
-        mean = ReplicaMean(tensor)
-        if world.rank < count:
-            mean.add(tensor)
-        allreduce.sum_(world, mean.total)
+        mean = counted_mean(world, tensor, tensor if world.rank < count else None, count)
         if world.rank >= count:
-            tensor.copy_(mean.result(count))
+            tensor.copy_(mean)

@@ -9,10 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
-from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.torch.averaging import named_averageable
 from hvd_gossip.torch.collective_ops.broadcast import broadcast_parameters
 from hvd_gossip.torch.collective_ops.objects import broadcast_object
@@ -20,6 +18,7 @@ from hvd_gossip.torch.collective_ops.submission import unexpanded
 from hvd_gossip.torch.elastic.sampler import ElasticSampler
 from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.registry import cancel_exchanges
+from hvd_gossip.torch.engine.replica_copy import counted_mean, moments_of
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.optimizer_state import broadcast_optimizer_state
 from hvd_gossip.torch.sharded.mesh import is_sharded
@@ -185,12 +184,11 @@ def average_replicas(values: Sequence[Any], is_counted: bool) -> None:
     own = [tensors.get(key) if is_counted else None for key, _, _ in layout]
     counts = ranks.allreduce_sum([tensor is not None for tensor in own], "average the replicas")
     for (key, shape, dtype), tensor, count in zip(layout, own, counts, strict=True):
-        mean = ReplicaMean(torch.empty(shape, dtype=dtype, device="cpu"))
-        if tensor is not None:
-            mean.add(tensor.cpu())
-        allreduce.sum_(ranks, mean.total)
-        if ranks.rank == 0 and count and key in tensors:
-            tensors[key].copy_(mean.result(count))
+        if count:
+            like = torch.empty(shape, dtype=dtype, device="cpu")
+            mean = counted_mean(ranks, like, None if tensor is None else tensor.cpu(), count)
+            if ranks.rank == 0 and key in tensors:
+                tensors[key].copy_(mean)
     for runner in runners:
         runner.engine.continue_from_mean()
 
@@ -204,8 +202,6 @@ def averaged_tensors(values: Sequence[Any]) -> dict[tuple[Any, ...], Tensor]:
                 if tensor.layout == torch.strided:
                     tensors[index, name] = unexpanded(tensor.detach())
         elif isinstance(value, torch.optim.Optimizer):
-            for position, parameter in enumerate(parameters_of(value)):
-                for name, tensor in value.state.get(parameter, {}).items():
-                    if isinstance(tensor, Tensor) and is_averaged(name, tensor, parameter.shape):
-                        tensors[index, position, name] = tensor
+            for key, tensor in moments_of(value, parameters_of(value)).items():
+                tensors[index, key] = tensor
     return tensors

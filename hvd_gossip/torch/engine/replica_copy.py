@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from numbers import Number
 from typing import Any
@@ -24,7 +24,7 @@ from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.torch_internals import tree_map
 
-__all__ = ["LoadedReplica", "average_parameters", "copy_replica", "merge_replicas"]
+__all__ = ["LoadedReplica", "average_parameters", "common_keys", "copy_replica", "counted_mean", "moments_of"]
 
 
 @dataclass
@@ -51,11 +51,25 @@ class LoadedReplica:
             remove_gains([Block(optimizer)], self.gains)
         self.gains = None
 
+    @torch.no_grad()
     def merge(self, world: World, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
-        """Continue from the mean if each rank has loaded its own replica, since these would never come closer."""
+        """Continue from the mean if each rank has loaded its own replica, since these would never come closer.
+
+        The mean includes the optimizer's moments and master weights.
+        """
         (count,) = world.allreduce_sum([self.is_own], "compare the loaded replicas")
-        if count == world.size:
-            merge_replicas(world, optimizer, parameters)
+        if count < world.size or world.is_same(checksums(parameters), "compare the loaded replicas"):
+            return
+        positions = {id(parameter): position for position, parameter in enumerate(parameters)}
+        kept = {
+            (name, positions[id(parameter)]): tensor
+            for name, pairs in find_tensors(optimizer).items()
+            for parameter, tensor in pairs
+            if id(parameter) in positions
+        }
+        kept |= moments_of(optimizer, parameters)
+        tensors = [*parameters, *(kept[key] for key in common_keys(world, kept))]
+        means_(world, [tensor.data for tensor in tensors])
 
 
 @torch.no_grad()
@@ -67,34 +81,14 @@ def copy_replica(world: World, optimizer: Optimizer, parameters: Sequence[Tensor
     for parameter in parameters:
         broadcast_(world, parameter.data, root)
     optimizers = dict(inner_optimizers(optimizer))
-    for name in common_keys(world, list(optimizers)):
+    for name in common_keys(world, optimizers):
         copy_state(world, optimizers[name], root)
     # Master weights may also be attributes of the optimizer, or entries of its groups.
     found = find_tensors(optimizer)
     kept = {(name, len(pairs)): pairs for name, pairs in found.items() if name.startswith(("self.", "param_groups."))}
-    for key in common_keys(world, list(kept)):
+    for key in common_keys(world, kept):
         for _, tensor in kept[key]:
             broadcast_(world, tensor, root)
-
-
-@torch.no_grad()
-def merge_replicas(world: World, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
-    """If the ranks' parameters differ, give all their mean, and that of the optimizer's moments and master weights."""
-    if world.is_same(checksums(parameters), "compare the loaded replicas"):
-        return
-    positions = {id(parameter): position for position, parameter in enumerate(parameters)}
-    kept = {
-        (name, positions[id(parameter)]): tensor
-        for name, pairs in find_tensors(optimizer).items()
-        for parameter, tensor in pairs
-        if id(parameter) in positions
-    }
-    for position, parameter in enumerate(parameters):
-        for name, tensor in getattr(optimizer, "state", {}).get(parameter, {}).items():
-            if isinstance(tensor, Tensor) and is_averaged(name, tensor, parameter.shape):
-                kept[str(name), position] = tensor
-    tensors = [*parameters, *(kept[key] for key in common_keys(world, list(kept)))]
-    means_(world, [tensor.data for tensor in tensors])
 
 
 @torch.no_grad()
@@ -104,16 +98,31 @@ def average_parameters(world: World, parameters: Sequence[Tensor], is_counted: b
     are_same = world.are_same(checksums(parameters), "compare its parameters") if count else []
     for parameter, is_same in zip(parameters, are_same, strict=False):
         if not is_same:
-            mean = ReplicaMean(parameter.data)
-            if is_counted:
-                mean.add(parameter.data)
-            sum_(world, mean.total)
-            parameter.data.copy_(mean.result(count))
+            parameter.data.copy_(counted_mean(world, parameter.data, parameter.data if is_counted else None, count))
 
 
-def common_keys(world: World, keys: list[Any]) -> list[Any]:
+def counted_mean(world: World, like: Tensor, value: Tensor | None, count: int) -> Tensor:
+    """Return the mean of the values that `count` ranks pass, summed in float64. The other ranks pass None."""
+    mean = ReplicaMean(like)
+    if value is not None:
+        mean.add(value)
+    sum_(world, mean.total)
+    return mean.result(count)
+
+
+def moments_of(optimizer: Optimizer, parameters: Sequence[Tensor]) -> dict[tuple[str, int], Tensor]:
+    """Return the state that belongs in a mean of replicas, by its name and the position of its parameter."""
+    moments = {}
+    for position, parameter in enumerate(parameters):
+        for name, tensor in getattr(optimizer, "state", {}).get(parameter, {}).items():
+            if isinstance(tensor, Tensor) and is_averaged(name, tensor, parameter.shape):
+                moments[str(name), position] = tensor
+    return moments
+
+
+def common_keys(world: World, keys: Collection[Any]) -> list[Any]:
     """Return the keys that all ranks have, in the same order on all of them."""
-    return sorted(set(keys).intersection(*world.allgather(keys)))
+    return sorted(set(keys).intersection(*world.allgather(list(keys))))
 
 
 def inner_optimizers(optimizer: Optimizer) -> Iterator[tuple[str, Optimizer]]:

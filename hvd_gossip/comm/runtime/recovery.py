@@ -14,18 +14,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from hvd_gossip.comm.runtime import mpi as MPI, shutdown, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 from hvd_gossip.comm.runtime.failures import RankFailedError, agree, failed_ranks, is_failure_on, shrink
 from hvd_gossip.comm.runtime.progress_thread import are_others_resting
-from hvd_gossip.comm.runtime.stall import StallContext, rank_list
+from hvd_gossip.comm.runtime.stall import StallContext, name_ranks
 from hvd_gossip.utils.logs import get_logger
 
 if TYPE_CHECKING:
-    from mpi4py.MPI import Request
+    from mpi4py.MPI import Intracomm, Request
 
 __all__ = ["ON_FAILURE", "Loss", "Recovery"]
 
@@ -103,18 +104,9 @@ class Recovery:
         if self._is_nested:
             return operation()
         while True:
-            self._is_nested = True
-            try:
-                result, succeeded = operation(), not self._has_failed
-            except Exception as error:
-                if not self._is_failure(error):
-                    raise
-                succeeded = False
-                self._world.revoke()
-            finally:
-                self._is_nested = False
-            if self._agree(succeeded):
-                return result
+            result = self.complete(operation)
+            if self._agree():
+                return cast("T", result)
             self._recover()
 
     def exchange[T](self, operation: Callable[[], T]) -> T | None:
@@ -146,7 +138,7 @@ class Recovery:
     def repair(self) -> None:
         """Recover if an exchange has failed."""
         if self._has_failed:
-            self._agree(False)
+            self._agree()
             self._recover()
 
     def wait_at_exit(self) -> None:
@@ -169,10 +161,10 @@ class Recovery:
 
         self.attempt(wait)
 
-    def _agree(self, succeeded: bool) -> bool:
+    def _agree(self) -> bool:
         """Return whether all ranks have succeeded and are alive; the same on all that are left."""
         try:
-            return agree(self._world.comm, succeeded)
+            return agree(self._world.comm, not self._has_failed)
         except MPI.Exception as error:
             if not self._is_failure(error):
                 raise
@@ -188,18 +180,8 @@ class Recovery:
             # Exchanges in the background learn of the failure from this communicator alone.
             TO_REST.wait(are_others_resting, needs_all=False)
             left, self._has_failed = shrink(world.comm), False
-            try:
-                world.adopt(left)
-                self.numbers = world.comm.allgather(number)
-                for callback in self._callbacks:
-                    callback()
-                succeeded = not self._has_failed
-            except Exception as error:
-                if not self._is_failure(error):
-                    raise
-                succeeded = False
-                self._world.revoke()
-            if self._agree(succeeded):
+            self.complete(partial(self._continue_on, left, number))
+            if self._agree():
                 break
         self._is_nested = False
         self._errors.clear()
@@ -207,5 +189,11 @@ class Recovery:
         self.missing.append([rank for rank, number in enumerate(before) if number in dead])
         self.losses.append(Loss(dead, world.size, time.monotonic() - start))
         if world.rank == 0:
-            ranks = f"rank{'s' * (len(dead) > 1)} {rank_list(dead)}"
-            logger.warning(f"{ranks} died; training continues with world size {world.size}")
+            logger.warning(f"{name_ranks(dead)} died; training continues with world size {world.size}")
+
+    def _continue_on(self, left: Intracomm, number: int) -> None:
+        """Let the world and all that is built on it use a new communicator. `number` is this rank's in `numbers`."""
+        self._world.adopt(left)
+        self.numbers = left.allgather(number)
+        for callback in self._callbacks:
+            callback()

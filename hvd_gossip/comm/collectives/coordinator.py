@@ -21,7 +21,7 @@ from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodIntern
 from hvd_gossip.comm.runtime import job, stall, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, delegated, is_at_rest, note_caller
-from hvd_gossip.comm.runtime.stall import StallContext, rank_list
+from hvd_gossip.comm.runtime.stall import StallContext, name_ranks
 from hvd_gossip.utils.timer import Blocked
 
 __all__ = ["Coordinator", "Handle", "InterruptibleChecks"]
@@ -246,7 +246,7 @@ class Coordinator:
     def _describe_missing(self, operation: Operation) -> str:
         name = next((name for name, other in self._pending.items() if other is operation), "")
         first, count = self._missing.get(name, ([], 0))
-        ranks = f"rank{'s' * (count != 1)} {rank_list(job.translate(self.ranks.comm, first), count) or 'of the job'}"
+        ranks = name_ranks(job.translate(self.ranks.comm, first), count) if count else "ranks of the job"
         return f"{ranks} to begin {describe_request(name, operation.request)}"
 
     def _meet(self) -> bool:
@@ -268,7 +268,7 @@ class Coordinator:
         purpose = f"begin {describe_request(name, oldest.request)}"
         self.before_round()
         joined, total = self.ranks.allreduce_sum([JOIN in self._pending, number], purpose)
-        if not joined and total == number * self.ranks.size % 2**64:
+        if not joined and self.ranks.is_common(number, total):
             return [self._do(Match(name))]
         planned = tree.decide(self.ranks.comm, self._submitted(), plan_round)
         self._missing = planned.missing

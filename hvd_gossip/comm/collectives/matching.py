@@ -15,7 +15,7 @@ import numpy as np
 from hvd_gossip.comm.collectives.operation import Request
 from hvd_gossip.comm.runtime import collective_checks, mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest, merge_errors
-from hvd_gossip.comm.runtime.stall import INSPECT_SECONDS, SHOWN_RANKS, rank_list
+from hvd_gossip.comm.runtime.stall import INSPECT_SECONDS, SHOWN_RANKS, name_ranks
 from hvd_gossip.comm.transport.dist_graph import edge_balance, raise_edge
 from hvd_gossip.graphs import Row
 
@@ -203,7 +203,7 @@ def absence(first: Request, requests: Sequence[Request | None]) -> str | None:
     joined = [rank for rank, request in enumerate(requests) if request is None]
     if not joined or first.substitute is not None:
         return None
-    ranks = f"rank{'s' * (len(joined) > 1)} {rank_list(joined)}"
+    ranks = name_ranks(joined)
     return f"{first.kind} needs all ranks, but {ranks} called join(). Call it before join(), or use allreduce."
 
 
@@ -237,7 +237,7 @@ def compare_next(
     purpose = "report its error" if request.error else f"begin {request.text}"
     # One small allreduce answers three questions; the texts travel only after a no.
     errors, edges, total = checks.allreduce_sum([request.error is not None, balance, number], purpose)
-    if not errors and not edges and total == number * checks.size % 2**64:
+    if not errors and not edges and checks.is_common(number, total):
         return None
     requests = checks.comm.allgather(request)
     error = disagreement(requests)

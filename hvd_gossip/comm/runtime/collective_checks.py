@@ -16,7 +16,7 @@ import numpy as np
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall, tree
 from hvd_gossip.comm.runtime.communicators import start_allreduce
-from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
+from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, name_ranks
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
@@ -90,7 +90,7 @@ class CollectiveChecks:
         """
         key, padding = kind_digest(kind, len(numbers)), [0] * (HEADER_NUMBERS - len(numbers))
         keys, *totals = self._sum([key, *numbers[:HEADER_NUMBERS], *padding], purpose)
-        if keys != key * self.size % 2**64:
+        if not self.is_common(key, keys):
             asked = self.comm.allgather((key, purpose[:MAX_PURPOSE], stall.monitor.advice))
             odd = next(rank for rank, (other, *_) in enumerate(asked) if other != asked[0][0])
             advice = asked[0][2] or asked[odd][2]
@@ -199,10 +199,13 @@ class CollectiveChecks:
         """Return `is_same` for each of some values, equally many on all ranks, in one exchange."""
         if not values:
             return []
-        # Equal digests sum to n times one of them; other sums differ but for a chance of 2^-64.
         numbers = list(map(digest, values))
         totals = self.allreduce_sum(numbers, purpose)
-        return [total == number * self.size % 2**64 for total, number in zip(totals, numbers, strict=True)]
+        return [self.is_common(number, total) for number, total in zip(numbers, totals, strict=True)]
+
+    def is_common(self, number: int, total: int) -> bool:
+        """Return whether all ranks have the same `digest`, given their sum. It is wrong with a chance of 2^-64."""
+        return total == number * self.size % 2**64
 
     def check_same(self, what: str, value: Any) -> None:
         """Check that all ranks hold the same value.
@@ -274,7 +277,7 @@ def merge_errors(errors: Sequence[str | None]) -> str | None:
         return None
     ranks = [rank for rank, message in enumerate(errors) if message is not None]
     others = {message for message in errors if message not in (None, first)}
-    where = "" if len(ranks) == len(errors) else f" (on rank{'s' * (len(ranks) > 1)} {rank_list(ranks)})"
+    where = "" if len(ranks) == len(errors) else f" (on {name_ranks(ranks)})"
     text = f"{first}{where}"
     for message in sorted(map(str, others)):
         text = f"{text.removesuffix('.')}; also: {message}"

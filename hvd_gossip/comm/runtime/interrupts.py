@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import signal
-import threading
 import time
 from types import FrameType
 from typing import Any
+
+from hvd_gossip.comm.runtime.progress_thread import is_main_thread
 
 __all__ = ["DeferredInterrupt"]
 
@@ -24,7 +25,7 @@ class DeferredInterrupt:
 
     def __enter__(self) -> DeferredInterrupt:
         # Only the main thread has handlers, and only one that is written in Python can raise an exception.
-        if threading.current_thread() is threading.main_thread() and callable(signal.getsignal(signal.SIGINT)):
+        if is_main_thread() and callable(signal.getsignal(signal.SIGINT)):
             self._handler = signal.signal(signal.SIGINT, self._defer)
         return self
 

@@ -97,16 +97,21 @@ def after_finalizers(function: Callable[[], object]) -> None:
     _last_calls.append(function)
 
 
-def flush_files() -> None:
-    """Write what open files have buffered, where the process may be ended before it has closed them."""
+def flush_files(skips_pipes: bool = False) -> None:
+    """Write what open files have buffered, where the process may be ended before it has closed them.
+
+    Args:
+        skips_pipes: whether to leave out what could block. That includes all streams of the C library.
+    """
     everything = [sys.stdout, sys.stderr, *gc.get_objects()]
     kinds = {kind for kind in set(map(type, everything)) if issubclass(kind, io.IOBase)}
     for file in everything:
         if type(file) in kinds:
             with suppress(Exception):
-                if file.writable():
+                if file.writable() and (not skips_pipes or file.seekable()):
                     file.flush()
-    ctypes.CDLL(None).fflush(None)
+    if not skips_pipes:
+        ctypes.CDLL(None).fflush(None)
 
 
 def set_time_limit(seconds: float) -> None:

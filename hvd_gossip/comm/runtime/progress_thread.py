@@ -26,6 +26,7 @@ __all__ = [
     "end_all",
     "is_allowed",
     "is_at_rest",
+    "is_main_thread",
     "note_caller",
     "result_of",
 ]
@@ -41,6 +42,11 @@ class StandIn(threading.Thread):
 
 
 NOT_ALLOWED = "MPI was started without MPI_THREAD_MULTIPLE"
+
+
+def is_main_thread() -> bool:
+    """Return whether the caller runs in the main thread."""
+    return threading.current_thread() is threading.main_thread()
 
 
 def is_allowed() -> bool:
@@ -62,7 +68,7 @@ def check_allowed(needed: bool, what: str = "algorithm 'adpsgd' answers other no
 def delegated() -> Iterator[None]:
     """Let the waits of a second thread be those of the main thread, which waits for it inside."""
     global _delegations
-    is_main = threading.current_thread() is threading.main_thread()
+    is_main = is_main_thread()
     _delegations += is_main
     try:
         with Blocked():
@@ -87,8 +93,7 @@ def note_caller() -> None:
 
 def is_at_rest() -> bool:
     """Return whether this process does nothing with other ranks until the calling thread goes on."""
-    current = threading.current_thread()
-    speaks_for_main = current is threading.main_thread() or isinstance(current, StandIn) or _delegations
+    speaks_for_main = is_main_thread() or isinstance(threading.current_thread(), StandIn) or _delegations
     if _has_other_callers or not speaks_for_main:
         return False
     return are_others_resting()

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, NoReturn
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, process, progress_thread
 from hvd_gossip.comm.runtime.communicators import Service, keep_open_buffers
 from hvd_gossip.comm.runtime.process import format_error
+from hvd_gossip.comm.runtime.progress_thread import is_main_thread
 from hvd_gossip.membership import link
 from hvd_gossip.membership.messages import STOPPED_STATUS
 from hvd_gossip.utils.logs import get_logger, with_prefix
@@ -188,7 +189,7 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
         fail_job(130 if kind is KeyboardInterrupt else 1)
     main = threading.main_thread()
     is_interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if not _is_main_thread() and main.ident and main.is_alive() and is_interruptible:
+    if not is_main_thread() and main.ident and main.is_alive() and is_interruptible:
         signal.pthread_kill(main.ident, signal.SIGINT)
 
 
@@ -280,7 +281,7 @@ def _learn_of_failure() -> bool:
 def _usable_failure_comms() -> list[Intracomm]:
     if not _failure_comms or _wait_for_survivors or MPI.is_fork or MPI.Is_finalized():
         return []
-    return _failure_comms if _is_main_thread() or progress_thread.is_allowed() else []
+    return _failure_comms if is_main_thread() or progress_thread.is_allowed() else []
 
 
 def _fail_alone(status: int, seconds: float) -> bool:
@@ -296,7 +297,7 @@ def _meets_survivors_within(seconds: float) -> bool:
     def give_up(*_: object) -> None:
         raise RankEndsError("the other ranks continue")
 
-    if not _is_main_thread():
+    if not is_main_thread():
         return False
     _is_meeting = True
     signal.signal(signal.SIGALRM, give_up)
@@ -514,7 +515,7 @@ def _end_threads(seconds: float) -> None:
 
 def _limit_by_system(seconds: float) -> None:
     """Let the system end this process after so many seconds, wherever it is then."""
-    if _is_main_thread():
+    if is_main_thread():
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.setitimer(signal.ITIMER_REAL, seconds)
 
@@ -526,10 +527,6 @@ def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
         check_exit_timeout()
         time.sleep(1e-3)
     return holds
-
-
-def _is_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
 
 
 def _flush_output() -> None:

@@ -34,6 +34,7 @@ __all__ = [
     "describe",
     "limited",
     "monitor",
+    "name_ranks",
     "rank_list",
     "spins",
     "wait",
@@ -413,9 +414,14 @@ class StallReporter:
         # A dead rank that has been replaced is no longer part of the job.
         pairs = zip(own, job.translate(self.comm, own), strict=True)
         shown = [rank if number == MPI.UNDEFINED else number for rank, number in pairs]
-        if len(shown) == 1:
-            return f"rank {shown[0]}"
-        return f"ranks {rank_list(shown)}" if missing else f"one of ranks {rank_list(shown)}, which are also waiting,"
+        if missing or len(shown) == 1:
+            return name_ranks(shown)
+        return f"one of {name_ranks(shown)}, which are also waiting,"
+
+
+def name_ranks(ranks: Sequence[int], total: int = 0) -> str:
+    """Return `rank_list` after the word "rank" or "ranks"."""
+    return f"rank{'s' * (max(total, len(ranks)) != 1)} {rank_list(ranks, total)}"
 
 
 def rank_list(ranks: Sequence[int], total: int = 0) -> str:

@@ -13,10 +13,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from hvd_gossip.comm.runtime import mpi as MPI, progress_thread, stall, world as worlds
+from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import retire, start_allreduce
 from hvd_gossip.comm.runtime.deadlocks import UNSERVED
+from hvd_gossip.comm.runtime.progress_thread import check_allowed, is_main_thread
 from hvd_gossip.comm.transport.script_group import Caller, ScriptGroup
 from hvd_gossip.comm.transport.torch_group import connect_gloo
 from hvd_gossip.utils import accelerator
@@ -56,9 +57,6 @@ class WorldMaxima:
 
     def allgather(self, value: Any) -> list[Any]:
         """Return the values of all ranks."""
-        if self._purpose:
-            # The other ranks may be gathering something else.
-            self.world.barrier(self._purpose, kind=self._purpose)
         return self.world.allgather(value)
 
     def start(self, values: np.ndarray) -> PendingMaxima:
@@ -109,10 +107,6 @@ class GroupMaxima:
 Maxima = WorldMaxima | GroupMaxima
 
 
-def is_in_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
-
-
 class WorldJobMaxima(WorldMaxima):
     """The ranks of `hvd.init`, for calls that may come from a thread beside the script's own collectives."""
 
@@ -127,10 +121,14 @@ class WorldJobMaxima(WorldMaxima):
         weakref.finalize(self, retire, self._gathering.comm).atexit = False
 
     def allgather(self, value: Any) -> list[Any]:
-        if problem := progress_thread.check_allowed(not is_in_main_thread(), "The script fetches batches"):
+        if problem := check_allowed(not is_main_thread(), "The script fetches batches"):
             raise RuntimeError(problem)
         with stall.advising(self._advice), Blocked():
-            return super().allgather(value) if is_in_main_thread() else self._gathering.allgather(value)
+            if not is_main_thread():
+                return self._gathering.allgather(value)
+            # The other ranks may be gathering something else.
+            self.world.barrier(self._purpose, kind=self._purpose)
+            return super().allgather(value)
 
     def start(self, values: np.ndarray) -> PendingMaxima:
         pending = super().start(values)
@@ -170,7 +168,7 @@ class GroupJobMaxima:
 
     def _private_group(self, use: str) -> Any:
         """Return the private group for a kind of call, or None while only the main thread has called."""
-        if not self._private and not is_in_main_thread():
+        if not self._private and not is_main_thread():
             store, timeout = store_and_timeout(dist.group.WORLD, self._group.device)
             for name in ("gather", "maxima"):
                 place = (dist.PrefixStore(self._name + name, store), self.rank, self.size)

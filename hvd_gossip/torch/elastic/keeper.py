@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import gc
-import io
 import os
 import random
 import shutil
 import sys
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
-from hvd_gossip.comm.runtime import job, shutdown, world
+from hvd_gossip.comm.runtime import job, process, shutdown, world
 from hvd_gossip.membership import commits, link
 from hvd_gossip.membership.commits import Commit
 from hvd_gossip.membership.messages import MISTAKE_STATUS, STOPPED_STATUS
@@ -291,7 +288,7 @@ class Keeper:
         # `check_host_updates` does not commit, and the script may have changed its state in a `finally` block.
         ranks.barrier("leave the job")
         self._state._commit()
-        flush_files()
+        process.flush_files(skips_pipes=True)
         # The launcher may end all ranks once it has heard from one.
         ranks.barrier("leave the job")
         link.note(has_left=True, is_preempted=self._tracking.is_preempted)
@@ -308,16 +305,6 @@ def copy_folders() -> list[Path]:
     """Return a list with the `--commit-folder`, if this rank writes to one."""
     name = os.environ.get(link.COMMIT_FOLDER)
     return [Path(name)] if name and world.current().rank == 0 else []
-
-
-def flush_files() -> None:
-    """Write what the script's open files have buffered, since this process may be killed before it closes them."""
-    for value in gc.get_objects():
-        if type(value) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            # A pipe could block.
-            with suppress(OSError, ValueError):
-                if value.writable() and value.seekable():
-                    value.flush()
 
 
 def random_states() -> dict[str, Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import signal
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.comm.runtime.progress_thread import is_main_thread
 from hvd_gossip.membership import link
 from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.keeper import Keeper, Script
@@ -131,7 +131,7 @@ def noting_preemption(state: State) -> Iterator[None]:
     def note(*_: object) -> None:
         state._tracking.is_preempted = True
 
-    is_possible = link.folder() is not None and threading.current_thread() is threading.main_thread()
+    is_possible = link.folder() is not None and is_main_thread()
     numbers = [number for number in PREEMPTION_SIGNALS if is_possible and signal.getsignal(number) == signal.SIG_DFL]
     shield = shielding_children() if signal.SIGUSR1 in numbers else nullcontext()
     with handling(numbers, note), shield:

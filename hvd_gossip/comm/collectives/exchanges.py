@@ -31,7 +31,6 @@ __all__ = [
     "allreduce_zeros",
     "alltoall",
     "broadcast",
-    "broadcast_buffer",
     "neighbor_allgather",
     "reducescatter",
 ]
@@ -222,12 +221,3 @@ def broadcast(comm: Intracomm, tensor: Tensor, root: int) -> Tensor:
     values = tensor if comm.Get_rank() == root else torch.empty_like(tensor)
     broadcast_bytes(comm, mpi_buffer(values), root)
     return values
-
-
-def broadcast_buffer(comm: Intracomm, data: bytes, root: int) -> bytes:
-    """Return the bytes of a rank; the others need not know how many they are."""
-    length = comm.bcast(len(data), root=root)
-    values = torch.frombuffer(bytearray(data), dtype=torch.uint8) if comm.Get_rank() == root else None
-    values = torch.empty(length, dtype=torch.uint8, device="cpu") if values is None else values
-    broadcast_bytes(comm, mpi_buffer(values), root)
-    return values.numpy().tobytes()

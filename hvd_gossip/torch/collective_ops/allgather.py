@@ -15,12 +15,11 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_s
 from hvd_gossip.torch.collective_ops.allreduce import grouped_allreduce
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, reduction
 from hvd_gossip.torch.collective_ops.submission import (
-    capture,
     check_dense,
     check_list,
-    deliver_all,
     describe_rows,
     of_one,
+    plan_each,
     run,
     start,
     synchronize,
@@ -43,10 +42,8 @@ def plan_allgather(kind: str, tensors: Sequence[Tensor]) -> Plan:
     """Return how rows are gathered, once the arguments are right."""
     for tensor in check_list(tensors):
         check_dense(tensor)
-    values = [capture(torch.atleast_1d(tensor)) for tensor in tensors]
-
     text = f"{kind} of {', '.join(map(describe_rows, tensors))}"
-    return Plan(text, lambda comm: [exchanges.allgather(comm, value()) for value in values], deliver_all(tensors))
+    return plan_each(text, [torch.atleast_1d(tensor) for tensor in tensors], exchanges.allgather)
 
 
 class _Allgather(torch.autograd.Function):

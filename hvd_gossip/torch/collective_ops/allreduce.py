@@ -15,12 +15,11 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, parse_reduction
 from hvd_gossip.torch.collective_ops.submission import (
-    capture,
     check_dense,
     check_list,
-    deliver_all,
     describe,
     of_one,
+    plan_each,
     run,
     start,
     with_compression,
@@ -56,14 +55,10 @@ def _plan(kind: str, tensors: Sequence[Tensor], options: tuple, in_place: bool =
     reduction = parse_reduction(*options)
     if reduction.op in ("Min", "Max") and any(tensor.is_complex() for tensor in tensors):
         raise ValueError(f"op={reduction.op} does not support complex numbers. Use Average, Sum or Product.")
-    values = [capture(tensor) for tensor in tensors]
-
-    return Plan(
-        f"{kind} ({reduction}) of {', '.join(map(describe, tensors))}",
-        lambda comm: [exchanges.allreduce(comm, value(), reduction) for value in values],
-        deliver_all(tensors, in_place),
-        partial(exchanges.allreduce_zeros, [(tensor.shape, tensor.dtype) for tensor in tensors], reduction),
-    )
+    text = f"{kind} ({reduction}) of {', '.join(map(describe, tensors))}"
+    plan = plan_each(text, tensors, partial(exchanges.allreduce, reduction=reduction), in_place)
+    kinds = [(tensor.shape, tensor.dtype) for tensor in tensors]
+    return plan._replace(substitute=partial(exchanges.allreduce_zeros, kinds, reduction))
 
 
 class _Allreduce(torch.autograd.Function):

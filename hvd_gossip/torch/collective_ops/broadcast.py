@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,11 +18,10 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import broadcast as transport
 from hvd_gossip.torch.collective_ops.allreduce import allreduce
 from hvd_gossip.torch.collective_ops.submission import (
-    capture,
     check_dense,
-    deliver_all,
     describe,
     of_one,
+    plan_each,
     run,
     start,
     unexpanded,
@@ -34,21 +34,12 @@ __all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_", "br
 KIND = "broadcast"
 
 
-def _plan_list(text: str, tensors: Sequence[Tensor], root: int, in_place: bool) -> Plan:
-    """Return how dense tensors are broadcast from a place in a process set."""
-    values = [capture(tensor) for tensor in tensors]
-    return Plan(
-        text,
-        lambda comm: [exchanges.broadcast(comm, value(), root) for value in values],
-        deliver_all(tensors, in_place),
-    )
-
-
 def _plan(tensor: Tensor, root_rank: int, process_set: ProcessSet, in_place: bool = False) -> Plan:
     """Return how a tensor is broadcast, once the arguments are right."""
     check_dense(tensor, in_place)
     root = place_of("root_rank", root_rank, process_set)
-    return of_one(_plan_list(f"{KIND} from root_rank = {root_rank} of {describe(tensor)}", [tensor], root, in_place))
+    text = f"{KIND} from root_rank = {root_rank} of {describe(tensor)}"
+    return of_one(plan_each(text, [tensor], partial(exchanges.broadcast, root=root), in_place))
 
 
 class _Broadcast(torch.autograd.Function):
@@ -143,7 +134,7 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         writes.enter_context(replacing(tensors))
         parameters = ", ".join(f"{name} ({describe(tensor)}{describe_sharding(tensor)})" for name, tensor in pairs)
         text = f"a broadcast from root_rank = {root_rank} of the parameters {parameters}"
-        plan = _plan_list(text, tensors, root, in_place=True)
+        plan = plan_each(text, tensors, partial(exchanges.broadcast, root=root), in_place=True)
 
         def finish(results: list[Tensor]) -> None:
             # The result of the last operation is kept, and no average overlaps while tensors of a state dict live.

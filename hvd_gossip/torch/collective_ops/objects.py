@@ -11,15 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.collectives import exchanges
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, place_of
+from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.torch.collective_ops.allgather import plan_allgather
 from hvd_gossip.torch.collective_ops.submission import run
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import STORAGE_LOADER, load_storage
 
-__all__ = ["allgather_object", "broadcast_object", "broadcast_to"]
+__all__ = ["allgather_object", "broadcast_object", "broadcast_to", "load_object"]
 
 
 def broadcast_object(
@@ -61,7 +61,7 @@ def broadcast_to(
         root = place_of("root_rank", root_rank, process_set)
         data = dump(obj) if root == process_set.rank() else b""
         text = f"hvd.broadcast_object from root_rank = {root_rank}"
-        return Plan(text, lambda comm: exchanges.broadcast_buffer(comm, data, root))
+        return Plan(text, lambda comm: MPI.with_large_objects(comm).bcast(data, root))
 
     data = run(process_set, "broadcast_object", name, prepare)
     is_own = place_of("root_rank", root_rank, process_set) == process_set.rank()
@@ -94,12 +94,8 @@ def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet 
 
     gathered: Tensor
     gathered, lengths = run(process_set, "allgather_object", name, prepare)
-    return [
-        pickle.loads(part.numpy())
-        if rank == process_set.rank()
-        else Arrival(part.numpy(), accelerator.current_device).load()
-        for rank, part in enumerate(gathered.split(lengths.tolist()))
-    ]
+    parts = [part.numpy() for part in gathered.split(lengths.tolist())]
+    return [pickle.loads(part) if rank == process_set.rank() else load_object(part) for rank, part in enumerate(parts)]
 
 
 class Arrival(pickle.Unpickler):
@@ -121,6 +117,11 @@ class Arrival(pickle.Unpickler):
 
     def _place(self, storage: Any, location: str) -> Any:
         return storage.to(device=self._device()) if location.startswith("cuda") else None
+
+
+def load_object(data: Any) -> Any:
+    """Return a pickled object, whose GPU tensors arrive on this rank's GPU."""
+    return Arrival(data, accelerator.current_device).load()
 
 
 def dump(obj: Any) -> bytes:

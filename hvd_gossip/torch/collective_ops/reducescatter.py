@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,12 +16,11 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_s
 from hvd_gossip.torch.collective_ops.allgather import grouped_allgather
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, parse_reduction, reduction
 from hvd_gossip.torch.collective_ops.submission import (
-    capture,
     check_list,
     check_rows,
-    deliver_all,
     describe,
     of_one,
+    plan_each,
     run,
     start,
     with_compression,
@@ -38,12 +38,8 @@ def _plan(kind: str, tensors: Sequence[Tensor], options: tuple) -> Plan:
         check_rows(tensor)
     reduction(options[0])
     chosen = parse_reduction(*options)
-    values = [capture(tensor) for tensor in tensors]
-
     text = f"{kind} ({chosen}) of {', '.join(map(describe, tensors))}"
-    return Plan(
-        text, lambda comm: [exchanges.reducescatter(comm, value(), chosen) for value in values], deliver_all(tensors)
-    )
+    return plan_each(text, tensors, partial(exchanges.reducescatter, reduction=chosen))
 
 
 class _Reducescatter(torch.autograd.Function):

@@ -28,11 +28,11 @@ __all__ = [
     "check_list",
     "check_rows",
     "deliver",
-    "deliver_all",
     "describe",
     "describe_rows",
     "of_one",
     "overwrite",
+    "plan_each",
     "poll",
     "run",
     "start",
@@ -90,6 +90,18 @@ def check_handle(handle: Any) -> Handle:
     if not isinstance(handle, Handle):
         raise ValueError(f"Expected a handle returned by an _async or _nonblocking operation, but got {handle!r}.")
     return handle
+
+
+def plan_each(
+    text: str, tensors: Sequence[Tensor], exchange: Callable[[Any, Tensor], Tensor], in_place: bool = False
+) -> Plan:
+    """Return the plan that calls `exchange(comm, values)` for each tensor, and delivers the results."""
+    values = [capture(tensor) for tensor in tensors]
+
+    def finish(results: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        return tuple(deliver(result, tensor, in_place) for result, tensor in zip(results, tensors, strict=True))
+
+    return Plan(text, lambda comm: [exchange(comm, value()) for value in values], finish)
 
 
 def of_one(plan: Plan) -> Plan:
@@ -183,13 +195,6 @@ def deliver(values: Tensor, tensor: Tensor, in_place: bool) -> Tensor:
     # Autograd does not see this, as in Horovod: gradients and parameters are written between two passes.
     overwrite(tensor.data, values)
     return tensor
-
-
-def deliver_all(tensors: Sequence[Tensor], in_place: bool = False) -> Callable[[Sequence[Tensor]], tuple[Tensor, ...]]:
-    """Return a function that applies `deliver` to the values of each of several tensors."""
-    return lambda results: tuple(
-        deliver(result, tensor, in_place) for result, tensor in zip(results, tensors, strict=True)
-    )
 
 
 def overwrite(tensor: Tensor, values: Tensor) -> None:

@@ -24,12 +24,12 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.membership.commits import Commit, links_of, list_commits, parts_of, remove, write_whole
-from hvd_gossip.torch.collective_ops.objects import Arrival, dump
+from hvd_gossip.torch.collective_ops.objects import Arrival, dump, load_object
 from hvd_gossip.torch.elastic import shared_tensors
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.private_files import check_owner
 
-__all__ = ["Snapshots", "copy_to_folder", "load_object", "read_commit"]
+__all__ = ["Snapshots", "copy_to_folder", "read_commit"]
 
 FORMAT = 2
 """Commits may be kept in a folder, so a new format needs a migration, and a stored example in the tests."""
@@ -88,11 +88,6 @@ def aligned(size: int) -> int:
 
 def view(memory: Tensor, offset: int, dtype: torch.dtype, shape: torch.Size) -> Tensor:
     return memory[offset : offset + shape.numel() * dtype.itemsize].view(dtype).view(shape)
-
-
-def load_object(data: Any) -> Any:
-    """Return a pickled object, whose GPU tensors arrive on this rank's GPU."""
-    return Arrival(data, accelerator.current_device).load()
 
 
 def read_commit(path: Path) -> list[Tensor]:

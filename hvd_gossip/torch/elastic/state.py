@@ -12,7 +12,7 @@ from hvd_gossip.comm.collectives.operation import HorovodInternalError
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.membership import link
 from hvd_gossip.torch.collective_ops.allreduce import allreduce
-from hvd_gossip.torch.collective_ops.objects import broadcast_object, dump
+from hvd_gossip.torch.collective_ops.objects import broadcast_object, dump, load_object
 from hvd_gossip.torch.collective_ops.reduce_op import Max, Sum
 from hvd_gossip.torch.elastic.attributes import put_back, save_and_collect
 from hvd_gossip.torch.elastic.handlers import (
@@ -25,7 +25,7 @@ from hvd_gossip.torch.elastic.handlers import (
     get_handler_registry,
     set_handler_registry,
 )
-from hvd_gossip.torch.elastic.snapshots import Snapshots, load_object
+from hvd_gossip.torch.elastic.snapshots import Snapshots
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.utils.signals import handle_pending
 from hvd_gossip.utils.user_warning import warn_user

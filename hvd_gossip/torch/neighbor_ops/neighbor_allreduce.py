@@ -168,14 +168,8 @@ def _allreduce(
 
         where = "dynamic edges" if is_dynamic else f"graph {topology.name!r}"
         text = f"neighbor_allreduce of {describe(tensor)} on {where}"
-        # The values at the time of the call are averaged.
-        result = tensor if in_place else tensor.detach().clone()
-        return Plan(
-            text,
-            handed_over(lambda channel: apply_to_vector(result, partial(average, channel)), [result]),
-            fingerprint=b"" if is_dynamic else fingerprint_of(topology),
-            row=row if is_dynamic else None,
-        )
+        act = averaging(tensor, in_place, average)
+        return Plan(text, act, row=row) if is_dynamic else Plan(text, act, fingerprint=fingerprint_of(topology))
 
     return context.queue.submit("neighbor_allreduce", name, prepare, nonblocking, enable_topo_check)
 
@@ -272,14 +266,16 @@ def _gossip(
         check_averageable(tensor, in_place)
         own, other = parse_weight("self_weight", self_weight), parse_weight("pair_weight", pair_weight)
         row = Row(own, np.array([peer]), np.array([other]), np.array([peer]))
-        # The values at the time of the call are averaged.
-        result = tensor if in_place else tensor.detach().clone()
         text = f"pair_gossip of {describe(tensor)}{describe_name(name)}"
-        return Plan(
-            text, handed_over(lambda pair: apply_to_vector(result, partial(pair.average, row, tag=1)), [result])
-        )
+        return Plan(text, averaging(tensor, in_place, lambda pair, vector: pair.average(row, vector, tag=1)))
 
     return context.queue.submit_pair("pair_gossip", peer, prepare, nonblocking)
+
+
+def averaging(tensor: Tensor, in_place: bool, average: Callable[[Any, Tensor], None]) -> Callable[[Any], Tensor]:
+    """Return the act of a plan that calls `average(transport, vector)` with the values that a tensor has now."""
+    result = tensor if in_place else tensor.detach().clone()
+    return handed_over(lambda transport: apply_to_vector(result, partial(average, transport)), [result])
 
 
 def check_averageable(tensor: Any, in_place: bool = False) -> None:

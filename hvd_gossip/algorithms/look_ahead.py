@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.kept_weights import OWN_ATTRIBUTES, has_custom_step, tensors_in
+from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.utils.torch_internals import local_tensors, step_without_hooks, take_step_hooks
 
 __all__ = ["CommonStep", "can_look_ahead", "excess_loss", "look_ahead", "with_attributes_of"]
@@ -23,6 +24,8 @@ __all__ = ["CommonStep", "can_look_ahead", "excess_loss", "look_ahead", "with_at
 CHUNK_PART = 8
 MIN_CHUNK_LENGTH = 1 << 22
 """Looking ahead copies the state of an eighth of the parameters at a time, or of this many values if that is more."""
+MAX_JOINED_LENGTH = 1 << 14
+"""Shorter tensors are joined for a sum, because a call for each would take longer than the copy."""
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 
 type Group = dict[str, Any]
@@ -65,23 +68,45 @@ def create_stand_in(optimizer: Optimizer, groups: list[Group], state: Mapping[Te
 def look_ahead(optimizer: Optimizer, factor: float = 1.0) -> None:
     """Step the parameters with their gradients times a factor. The gradients and the optimizer stay as they are."""
     for chunk in chunks_of(optimizer):
-        groups = []
-        state = {}
-        for group, parameters in chunk:
-            aliases = []
-            for parameter in parameters:
-                assert parameter.grad is not None
-                alias = with_attributes_of(parameter, parameter.detach())
-                alias.grad = parameter.grad * factor
-                entries = optimizer.state.get(parameter, {})
-                state[alias] = {name: copy_entry(value) for name, value in entries.items()}
-                aliases.append(alias)
-            groups.append({**copy_options(group), "params": aliases})
-        step_without_hooks(create_stand_in(optimizer, groups, state))
+        parameters = [parameter for _, members in chunk for parameter in members]
+        aliases = {id(parameter): with_attributes_of(parameter, parameter.detach()) for parameter in parameters}
+        for alias, gradient in zip(aliases.values(), scaled_gradients(parameters, factor), strict=True):
+            alias.grad = gradient
+        states = copy_states([optimizer.state.get(parameter, {}) for parameter in parameters])
+        groups = [{**copy_options(group), "params": [aliases[id(p)] for p in members]} for group, members in chunk]
+        step_without_hooks(create_stand_in(optimizer, groups, dict(zip(aliases.values(), states, strict=True))))
 
 
-def copy_entry(value: Any) -> Any:
-    return value.clone() if isinstance(value, Tensor) else copy.deepcopy(value)
+def clones(tensors: Sequence[Any]) -> Sequence[Tensor]:
+    """Return copies of some tensors. On a GPU, plain ones of one dtype take a single launch."""
+    if set(map(type, tensors)) == {Tensor}:
+        return torch._foreach_clone(list(tensors))
+    return [tensor.clone() for tensor in tensors]
+
+
+def scaled_gradients(parameters: Sequence[Tensor], factor: float) -> Sequence[Tensor]:
+    gradients = list(clones([parameter.grad for parameter in parameters]))
+    if gradients and factor != 1:
+        # A CPU would convert a number anew for each gradient.
+        dtype = accumulation_dtype(gradients[0].dtype.to_real())
+        torch._foreach_mul_(gradients, torch.tensor(factor, dtype=dtype, device="cpu"))
+    return gradients
+
+
+def copy_states(states: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return a deep copy of each parameter's state. Tensors with the same name are copied together."""
+    copies = [dict(state) for state in states]
+    holders = defaultdict[str, list[dict[str, Any]]](list)
+    for state in copies:
+        for name, value in state.items():
+            if isinstance(value, Tensor):
+                holders[name].append(state)
+            else:
+                state[name] = copy.deepcopy(value)
+    for name, members in holders.items():
+        for state, clone in zip(members, clones([state[name] for state in members]), strict=True):
+            state[name] = clone
+    return copies
 
 
 def chunks_of(optimizer: Optimizer) -> Iterator[list[tuple[Group, list[Tensor]]]]:
@@ -141,9 +166,13 @@ def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict
 def excess_loss(ahead: Sequence[Tensor], common: Sequence[Tensor], gradients: Sequence[Tensor]) -> float:
     """Return `<g, y - x> / 2`, summed over the local replicas or shards. To save memory, this overwrites y."""
     distances = list(local_tensors(ahead))
-    dense = [gradient.to_dense().conj() for gradient in local_tensors(gradients)]
+    dense = [g.to_dense().conj() if g.is_sparse or g.is_complex() else g for g in local_tensors(gradients)]
     torch._foreach_sub_(distances, list(local_tensors(common)))
     torch._foreach_mul_(distances, dense)
+    device = distances[0].device
+    products = [product for product in distances if product.numel() > MAX_JOINED_LENGTH]
+    if short := [product.flatten().to(device) for product in distances if product.numel() <= MAX_JOINED_LENGTH]:
+        products.append(torch.cat(short))
     # Parameters may be infinite, as the logits of a mask are.
-    sums = [product.real.nansum(dtype=torch.float32).to(distances[0].device) for product in distances]
+    sums = [product.real.nansum(dtype=torch.float32).to(device) for product in products]
     return float(torch.stack(sums).sum()) / 2

@@ -31,6 +31,7 @@ from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.timer import Blocked
+from hvd_gossip.utils.torch_internals import version_of
 
 __all__ = [
     "Action",
@@ -106,6 +107,7 @@ class Flags(NamedTuple):
         has_edited: its own gradient may have changed since its last backward pass.
         has_asked: its script has called `synchronize` for the last mean.
         holds_mean: it has the last mean, which the script may have edited.
+        asks_to_compare: it has done more to that mean than clip its norm, in a step that compares no means.
         has_discarded: it has discarded the last mean.
         has_waited: its script has not seen the last mean, which was taken for other ranks.
         has_scaler: as in `Step`.
@@ -121,6 +123,7 @@ class Flags(NamedTuple):
     has_edited: bool = False
     has_asked: bool = False
     holds_mean: bool = False
+    asks_to_compare: bool = False
     has_discarded: bool = False
     has_waited: bool = False
     has_scaler: bool = False
@@ -172,6 +175,8 @@ class Action(Enum):
     UNSCALE = auto()
     """Take no mean until the gradients are divided by their different loss scales."""
     AVERAGE = auto()
+    COMPARE = auto()
+    """Vote again with fingerprints of the means, and do so in all later steps."""
     AVERAGE_EDITS = auto()
     """Average means that the scripts have edited differently."""
     KEEP = auto()
@@ -185,13 +190,15 @@ def decide(tally: Tally) -> Action:
         return Action.UNSCALE
     if tally.anyone.has_own:
         return Action.AVERAGE
+    if tally.anyone.asks_to_compare:
+        return Action.COMPARE
     return Action.AVERAGE_EDITS if tally.means_differ else Action.KEEP
 
 
 def may_leave(tally: Tally, intent: Intent) -> bool:
     """Return whether a rank goes on with its script after that action, or has to meet the others again."""
     action = decide(tally)
-    if action is Action.DROP:
+    if action in (Action.DROP, Action.COMPARE):
         return False
     if action is Action.UNSCALE:
         return intent is not Intent.STEP
@@ -232,6 +239,9 @@ class Agreement:
         self._has_new_gradient = False
         self._scales_differ = False
         self._scales_differed = False
+        self._compares_always = False
+        # The version counters that the mean has after `clip_grad_norm_`, which writes each gradient once.
+        self._clipped_versions: list[int] | None = None
         self._tentative: TentativeMean | None = None
         # If a mean was taken while this rank waited for others, these are its gradients before that.
         self._set_aside: list[Tensor | None] | None = None
@@ -281,6 +291,8 @@ class Agreement:
             tally = self._meet(call, Step())
         self._set_aside = None
         self._has_asked = call.intent is Intent.SYNCHRONIZE
+        if call.intent is Intent.CLIP and not self._compares_means:
+            self._clipped_versions = [version + 1 for version in self._read_versions()]
         return not tally.scales_differ
 
     def step(self, step: Step, scale: float) -> tuple[Tally, Mistakes]:
@@ -333,6 +345,7 @@ class Agreement:
         is_outdated = has_own and not self.reducer.start(kinds)
         if has_own:
             self.edits.look(self.reducer.changed)
+        holds_mean = self._holds_mean and not has_own
         flags = Flags(
             reads=call.intent is Intent.READ,
             is_before_step=call.intent is not Intent.STEP,
@@ -340,7 +353,8 @@ class Agreement:
             is_outdated=is_outdated,
             has_edited=self.edits.has_seen_edit,
             has_asked=self._has_asked,
-            holds_mean=self._holds_mean and not has_own,
+            holds_mean=holds_mean,
+            asks_to_compare=holds_mean and not (self._compares_means or self._has_only_clipped()),
             has_discarded=self._has_discarded,
             has_waited=self._set_aside is not None,
             has_scaler=step.has_scaler,
@@ -349,16 +363,28 @@ class Agreement:
             has_replaced_mean=step.has_replaced_mean,
         )
         numbers = {
-            "means_differ": self._fingerprint() if flags.holds_mean else None,
+            "means_differ": self._fingerprint() if holds_mean and self._compares_means else None,
             "scales_differ": None if call.scale is None else digest(call.scale),
             "replicas_differ": step.replica,
             "options_differ": step.options,
             "clipping_differs": step.clipping.is_mean if step.clipping else None,
         }
         self._has_discarded = False
+        self._clipped_versions = None
         vote = Header(self._ranks, flags._asdict(), numbers, kinds)
         self._traffic.count_allreduce(torch.from_numpy(vote.message), self._ranks.size)
         return vote
+
+    @property
+    def _compares_means(self) -> bool:
+        """Whether all ranks send fingerprints of the means that they hold. These cost a pass and a wait for a GPU."""
+        return self._compares_always or self.edits.is_checked_step
+
+    def _has_only_clipped(self) -> bool:
+        return self._clipped_versions == self._read_versions()
+
+    def _read_versions(self) -> list[int]:
+        return [version_of(gradient) for parameter in self._parameters if (gradient := parameter.grad) is not None]
 
     def _fingerprint(self) -> int:
         return digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
@@ -371,7 +397,10 @@ class Agreement:
                 self._prepare_unscaling()
             case Action.AVERAGE:
                 self._average(tally, is_waiting)
+            case Action.COMPARE:
+                self._compares_always = True
             case Action.AVERAGE_EDITS:
+                self._compares_always = True
                 self._average_edits(tally, is_waiting)
             case Action.KEEP:
                 self._tentative = None

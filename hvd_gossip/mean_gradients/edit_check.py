@@ -99,6 +99,11 @@ class EditCheck:
             (index, p) for index in self._checked for p in (self._buckets.parameters[index], wholes[index])
         ]
 
+    @property
+    def is_checked_step(self) -> bool:
+        """Whether all ranks compare values in this step."""
+        return is_checked(self._steps)
+
     def forget(self) -> None:
         """Stop watching the gradients."""
         self.has_seen_edit = False
@@ -128,7 +133,7 @@ class EditCheck:
             self._before = self._take(self._find_peaks())
         # Reading a sample waits for a GPU. Versions cost no wait, and also show a clamp that has changed nothing yet.
         self._samples_again = not has_fingerprints and ((is_due and self._is_on_host) or bool(self._edited))
-        if self._edited or is_checked(self._steps) or not has_fingerprints:
+        if self._edited or self.is_checked_step or not has_fingerprints:
             self._versions = self._read_versions()
 
     def look(self, changed: Iterable[int]) -> None:

@@ -345,7 +345,7 @@ HABITS = {
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 @pytest.mark.parametrize("habit", HABITS)
-def test_the_host_waits_once_per_step_and_once_more_after_clipping(cuda, habit, compression):
+def test_the_host_waits_once_per_step_and_once_more_to_compare_means(cuda, habit, compression):
     def before_step(script, step):
         HABITS[habit](script)
 
@@ -355,7 +355,8 @@ def test_the_host_waits_once_per_step_and_once_more_after_clipping(cuda, habit, 
     cuda.waits.clear()
     cuda.is_behind = True
     result = script.train(range(9, 13), before_step)
-    assert sum(waits_of_package(cuda).values()) == 4 * (1 + ("clipping" in habit))
+    compares_means = habit in ("clipping by value", "synchronize and clipping")
+    assert sum(waits_of_package(cuda).values()) == 4 * (1 + compares_means)
     cuda.is_behind = False
     expected = Script(compression=compression).train(range(13), before_step)
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)
@@ -390,6 +391,20 @@ def test_a_rare_edit_on_one_rank_is_noticed(cuda, name, is_mean):
     result = Script(device="cuda", compression="int4").train(range(5), edit)
     assert_equal_on_all_ranks(result)
     assert torch.equal(result, Script(compression="int4").train(range(5), edit))
+
+
+@pytest.mark.parametrize(("name", "last_step"), [("in place", 5), ("replaced", 5), ("data", 8)])
+@pytest.mark.two_ranks_suffice
+def test_an_edit_after_clipping_is_noticed_at_once_if_pytorch_counts_it(cuda, name, last_step):
+    def clip_and_edit(script, step):
+        clip_grad_norm_(script.model.parameters(), 0.5)
+        if step >= 5 and hvd.rank() == 1:
+            EDITS[name](script.model[2].weight)
+
+    script = Script(device="cuda", compression="int4")
+    script.train(range(last_step), clip_and_edit)
+    with pytest.raises(ValueError, match="mean"):
+        script.train([last_step], clip_and_edit)
 
 
 def test_clipping_on_some_ranks_that_changes_nothing_costs_no_second_mean(cuda):

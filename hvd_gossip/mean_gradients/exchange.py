@@ -1,15 +1,14 @@
-"""The mean of one bucket over all ranks: a group average in each stage.
+"""The mean of one bucket over all ranks, in stages.
 
 The ranks of a node first add up one slice each, exactly. Each then packs its slice into 4 bits, and averages it with
-the ranks that hold the same slice on the other nodes. The result returns the same way. Every value of the result is
-computed by one rank and copied to the others, so all ranks get the same bits.
+the ranks that hold the same slice on the other nodes. The result returns the same way.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -18,22 +17,19 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import base
-from hvd_gossip.comm.transport.backend import Backend, Ring
+from hvd_gossip.comm.transport.backend import Backend, Ring, slice_bounds
 from hvd_gossip.comm.transport.batches import BatchBackend, finish, mean_steps
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.group_average import Piece, group_average, slice_bounds
 from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
-from hvd_gossip.comm.transport.packed_means import ALIGNED_BLOCKS, find_teams
+from hvd_gossip.comm.transport.staged_mean import StagedMean, StageFormat, find_teams
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.compression import four_bits
-from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES, count_blocks
+from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES, FIRST_DTYPE, count_blocks
 from hvd_gossip.mean_gradients.errors import VALUES, carry_over, find_errors, key_of, sum_at
-from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, sent_dtype
-from hvd_gossip.mixing.kernels.clique_average import WireFormat
-from hvd_gossip.mixing.packed_means import stages
+from hvd_gossip.mixing.packed_means import Place, stages_of_means, sum_of_rows
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -41,6 +37,8 @@ __all__ = ["BucketMean", "Compression", "Network", "RankNetwork"]
 
 SLICE_BYTES = 512 << 10
 """What an owner gets of a piece over MPI. Python's time per piece then hardly counts."""
+START = Place(0, 0)
+"""Blocks are counted from the beginning of the slice that has sizes."""
 
 type Compression = torch.dtype | Literal["auto"] | None
 """With "auto", the mean takes 4 bits between nodes. A dtype holds between all ranks, and None is exact."""
@@ -86,21 +84,21 @@ class Network:
         self.node_count = len(set(nodes))
         is_remote = [node != nodes[rank] for node in nodes]
         nodes = () if compression is INT4 else tuple(nodes)
-        plan = stages(self.size, nodes)
-        self.has_node_stage = 1 < len(set(nodes)) < self.size
+        plan = stages_of_means(self.size, nodes)
+        has_node_stage = 1 < len(set(nodes)) < self.size
         is_packed = compression is INT4 or (compression == "auto" and len(set(nodes)) > 1)
-        self.packed_depth = int(self.has_node_stage) if is_packed else None
+        self.packed_depth = int(has_node_stage) if is_packed else None
         self.dtype = compression if isinstance(compression, torch.dtype) and not is_packed else None
-        self.factors = list(map(factor_of, plan))
+        self.factors = [stage.factor for stage in plan]
         self.is_local = len(set(nodes)) == 1
         self.traffic = traffic
         self.backend = backend
-        self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi, self.has_node_stage)
+        self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi, has_node_stage)
         self.remote_peers = [sum(is_remote[peer] for peer in team.ranks) for team in self.teams]
         self.peers = sum(max(map(len, stage.groups)) - 1 for stage in plan)
         if is_packed:
             backend.connect([team.group for team in self.teams])
-        self.share = [self.teams[0].group.place, self.teams[0].group.owners] if self.has_node_stage else [0, 1]
+        self.share = [self.teams[0].group.place, self.teams[0].group.owners] if has_node_stage else [0, 1]
         self.staging = Staging()
 
     def weights_in_sums(self) -> dict[str, float]:
@@ -123,13 +121,14 @@ class RankNetwork(Network):
         super().__init__(world.rank, world.nodes(), compression, backend, traffic, self.graphs)
 
 
-class BucketMean:
+class BucketMean(StagedMean):
     """Takes the mean of one bucket in each step, and keeps the sizes and the errors of this rank's slice.
 
     `run` changes no state until `take` commits it, so a mean can be discarded and repeated.
     """
 
     def __init__(self, network: Network) -> None:
+        super().__init__(network.backend, network.teams, SLICE_BYTES)
         self.network = network
         self.sizes: Tensor | None = None
         self.errors: dict[str, Tensor] = {}
@@ -149,7 +148,7 @@ class BucketMean:
         network = self.network
         self.discard()
         self._has_sizes = has_sizes
-        is_staged = network.backend.needs_staging and accelerator.is_on_device(values)
+        is_staged = self.backend.needs_staging and accelerator.is_on_device(values)
         # A mean that stays packed until it is taken needs an eighth of the memory, and one pass less.
         if is_staged or not has_sizes or network.packed_depth != 0:
             values = values if may_overwrite else values.clone()
@@ -162,9 +161,9 @@ class BucketMean:
             network.traffic.count_allreduce(values, network.size, compression or accumulation_dtype(values.dtype))
         elif is_staged:
             with network.staging.staged(values) as staged:
-                self.average(0, staged)
+                self.average(0, staged, START)
         else:
-            self.average(0, values)
+            self.average(0, values, START)
 
     def take(self, allocate: Callable[[], Tensor], age: int | None) -> Tensor:
         """Return the last mean, once.
@@ -209,62 +208,46 @@ class BucketMean:
             self.sizes = self.sizes if self._has_sizes else self._first_sizes
         self.discard()
 
-    def average(self, depth: int, vector: Tensor, first_block: int = 0) -> None:
-        """Replace a vector by its mean over the groups of this stage and of all later ones."""
-        network = self.network
-        if depth == len(network.teams) or not vector.numel():
+    def average(self, depth: int, vector: Tensor, place: Place) -> None:
+        if depth == len(self.teams) or not vector.numel():
             return
-        team = network.teams[depth]
-        pieces = self._cut(depth, vector, first_block)
-        if ring := network.backend.ring_of(team.group):
+        team = self.teams[depth]
+        is_first_packed = depth == self.network.packed_depth
+        if ring := self.backend.ring_of(team.group):
             self._average_in_node(ring, vector)
         elif team.group.size > 1:
-            for _ in group_average(network.backend, team.peers, team.group, [pieces]):
-                pass
+            super().average(depth, vector, START if is_first_packed else place)
         else:
             # This node has a single rank, but others have more.
-            self.average(depth + 1, vector.mul_(network.factors[depth]))
-        if depth == network.packed_depth and not self._has_sizes:
+            self.average(depth + 1, vector.mul_(team.factor), place)
+        if is_first_packed and not self._has_sizes:
             self._first_sizes = four_bits.first_sizes(vector)
 
     def _average_in_node(self, ring: Ring, vector: Tensor) -> None:
         """Take the first stage with NCCL's own sums, on the slices that `Floats` would have."""
         network = self.network
-        group = network.teams[0].group
+        group = self.teams[0].group
         bounds = slice_bounds(vector.numel(), BLOCK, group.owners, group.size)
         owned = slice(bounds[group.place], bounds[group.place + 1])
         sums = vector.to(accumulation_dtype(vector.dtype))
         ring.reduce_scatter(sums, bounds)
-        total = sums[owned].mul_(network.factors[0])
-        self.average(1, total)
+        total = sums[owned].mul_(self.teams[0].factor)
+        self.average(1, total, START)
         if sums is not vector:
             vector[owned] = total
         ring.allgather(vector, bounds)
         network.traffic.bytes += sums.nbytes - total.nbytes + (group.size - 1) * total.numel() * vector.itemsize
         network.traffic.messages += 2 * (group.size - 1)
 
-    def _cut(self, depth: int, vector: Tensor, first_block: int) -> Iterator[Piece]:
-        """Yield the pieces of a vector. One travels while the next one is computed."""
+    def format_of(self, depth: int, dtype: torch.dtype, place: Place) -> StageFormat:
         network = self.network
         is_rounded = network.packed_depth is not None and depth >= network.packed_depth
-        is_packed = is_rounded and self._has_sizes
-        dtype = sent_dtype(vector.dtype, FIRST_DTYPE if is_rounded else network.dtype)
-        block_length = BLOCK_BYTES if vector.dtype == torch.uint8 else BLOCK
-        block_bytes = BLOCK_BYTES if is_packed else BLOCK * dtype.itemsize
-        slice_bytes = SLICE_BYTES if network.backend.is_mpi else network.backend.chunk_bytes
-        unit = 1 if network.backend.is_mpi else ALIGNED_BLOCKS
-        blocks = network.teams[depth].group.owners * max(1, slice_bytes // block_bytes // unit) * unit
-        if depth == 0 and network.has_node_stage:
-            # Later stages run inside a piece, and have to see the whole slice.
-            blocks = len(vector)
-        for number, values in enumerate(vector.split(blocks * block_length)):
-            begin = first_block + number * blocks
-            wire_format = FourBits(self, depth, begin, unit) if is_packed else Floats(self, depth, dtype)
-            yield Piece(wire_format, values, values, (0, 0))
+        if is_rounded and self._has_sizes:
+            return FourBits(self, depth, place)
+        return Floats(self, depth, place, sent_dtype(dtype, FIRST_DTYPE if is_rounded else network.dtype))
 
     def count(self, depth: int, sent: Tensor, own: Tensor) -> None:
-        """Add a piece to the traffic, given all that this rank has encoded and the slice that it owns."""
-        others = self.network.teams[depth].group.size - 1
+        others = self.teams[depth].group.size - 1
         nbytes = sent.nbytes + (others - 1) * own.nbytes
         self.network.traffic.bytes += nbytes
         self.network.traffic.inter_node_bytes += nbytes * self.network.remote_peers[depth] // max(others, 1)
@@ -295,71 +278,57 @@ class BucketMean:
         self._is_loaded = True
 
 
-class Floats(WireFormat):
+class Floats(StageFormat):
     """One piece that travels as floating-point numbers."""
 
     is_in_place = True
-    unit = BLOCK
+    unit = block_length = BLOCK
 
-    def __init__(self, bucket: BucketMean, depth: int, dtype: torch.dtype) -> None:
-        self._bucket = bucket
-        self._depth = depth
+    def __init__(self, bucket: BucketMean, depth: int, place: Place, dtype: torch.dtype) -> None:
+        super().__init__(bucket, depth, place)
+        self.block_bytes = BLOCK * dtype.itemsize
         self._dtype = dtype
 
-    def encode(self, values: Tensor) -> Tensor:
+    def pack(self, values: Tensor) -> Tensor:
         # Values that are too large for float16 have to become infinite, so that a GradScaler lowers its scale.
-        self._sent = values.to(self._dtype)
-        return self._sent
+        return values.to(self._dtype)
 
-    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        network = self._bucket.network
-        self._bucket.count(self._depth, self._sent, own)
-        place = network.teams[self._depth].group.place
-        factor = network.factors[self._depth]
+    def sum(self, own: Tensor, parts: Tensor, place: Place) -> Tensor:
+        row = self._team.group.place
         if parts.is_cpu:
-            total = sum_of_rows([*parts[:place], own, *parts[place + 1 :]], factor)
-        else:
-            # Only the owner computes a value, so a GPU may add in its own order, with one launch.
-            parts[place] = own
-            total = parts.sum(0, dtype=accumulation_dtype(parts.dtype)).mul_(factor)
-        self._bucket.average(self._depth + 1, total)
-        return own.copy_(total)
+            return sum_of_rows([*parts[:row], own, *parts[row + 1 :]], self._team.factor)
+        # Only the owner computes a value, so a GPU may add in its own order, with one launch.
+        parts[row] = own
+        return parts.sum(0, dtype=accumulation_dtype(parts.dtype)).mul_(self._team.factor)
 
 
-class FourBits(WireFormat):
+class FourBits(StageFormat):
     """One piece that travels in 4 bits. The first such stage packs its values, and later ones get packed sums."""
 
     is_in_place = True
+    block_bytes = BLOCK_BYTES
 
-    def __init__(self, bucket: BucketMean, depth: int, first_block: int, unit_blocks: int) -> None:
-        self.unit = unit_blocks * BLOCK_BYTES
+    def __init__(self, bucket: BucketMean, depth: int, place: Place) -> None:
+        super().__init__(bucket, depth, place)
         self._bucket = bucket
-        self._depth = depth
-        self._first_block = first_block
         self._packs = depth == bucket.network.packed_depth
+        self.block_length = BLOCK if self._packs else BLOCK_BYTES
+        self.unit = bucket.aligned_blocks * BLOCK_BYTES
 
-    def encode(self, values: Tensor) -> Tensor:
-        self._sent = values
-        if self._packs:
-            key = key_of(VALUES, self._first_block)
-            blocks = count_blocks(values.numel())
-            errors, self._sizes = self._bucket.state_of(key, self._first_block, blocks, values.device)
-            self._sent, self._bucket.new_errors[key] = four_bits.pack(values, errors, self._sizes)
-        return self._sent
+    def pack(self, values: Tensor) -> Tensor:
+        if not self._packs:
+            return values
+        first_block = self._place.first_block
+        key = key_of(VALUES, first_block)
+        errors, self._sizes = self._bucket.state_of(key, first_block, count_blocks(values.numel()), values.device)
+        packed, self._bucket.new_errors[key] = four_bits.pack(values, errors, self._sizes)
+        return packed
 
-    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        bucket = self._bucket
-        bucket.count(self._depth, self._sent, own)
-        if not own.numel():
-            return own
-        group = bucket.network.teams[self._depth].group
-        first_block = self._first_block + int(own.storage_offset() - self._sent.storage_offset()) // BLOCK_BYTES
-        key = key_of(sum_at(self._depth), first_block)
-        errors, sizes = bucket.state_of(key, first_block, own.numel() // BLOCK_BYTES, own.device)
-        parts[group.place] = own
-        factor = bucket.network.factors[self._depth]
-        _, bucket.new_errors[key] = four_bits.add_up(parts, factor, errors, sizes, out=own)
-        bucket.average(self._depth + 1, own, first_block)
+    def sum(self, own: Tensor, parts: Tensor, place: Place) -> Tensor:
+        key = key_of(sum_at(self._depth), place.first_block)
+        errors, sizes = self._bucket.state_of(key, place.first_block, own.numel() // BLOCK_BYTES, own.device)
+        parts[self._team.group.place] = own
+        _, self._bucket.new_errors[key] = four_bits.add_up(parts, self._team.factor, errors, sizes, out=own)
         return own
 
     def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:

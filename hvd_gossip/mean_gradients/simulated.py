@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -11,12 +11,12 @@ from torch import Tensor
 
 from hvd_gossip.compression import four_bits
 from hvd_gossip.compression.base import all_finite
+from hvd_gossip.compression.four_bits import FIRST_DTYPE
 from hvd_gossip.graphs.topologies.cliques import Nodes
-from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.mixing.matrix import ExactMeanMixer
-from hvd_gossip.mixing.packed_means import inter_node_share, stages
+from hvd_gossip.mixing.packed_means import inter_node_share, stages_of_means, sum_in_stages, sum_of_rows
 
 __all__ = ["FourBitMixer"]
 
@@ -30,7 +30,7 @@ class FourBitMixer(ExactMeanMixer):
 
     def __init__(self, size: int) -> None:
         super().__init__(size)
-        self._stages = stages(size)
+        self._stages = stages_of_means(size)
         self._sizes: list[Tensor] = []
         self._age = 0
         self._errors: dict[tuple[int, ...], Tensor] = {}
@@ -62,36 +62,29 @@ class FourBitMixer(ExactMeanMixer):
         if self._sizes:
             mean = self._average_packed(index, padded.float())
         else:
-            mean = self._average_first(padded.to(FIRST_DTYPE))
+            mean = self._sum_and_count(padded.to(FIRST_DTYPE), first_sum)
         rows.copy_(mean[:length])
         return mean
-
-    def _average_first(self, rows: Tensor) -> Tensor:
-        for stage in self._stages:
-            sums = [sum_of_rows(rows[group[0] : group[-1] + 1], factor_of(stage)) for group in stage.groups]
-            rows = torch.stack(sums).to(FIRST_DTYPE)
-        self.traffic.count_allreduce(rows[0], self.size, inter_node_share=self._inter_node_share)
-        return rows[0]
 
     def _average_packed(self, index: int, rows: Tensor) -> Tensor:
         sizes = self._sizes[index].to(rows.device)
         self._sizes[index] = sizes
         vectors = []
         for replica, row in enumerate(rows):
-            key: tuple[int, ...] = (index, replica)
+            key = (index, replica)
             packed, self._errors[key] = four_bits.pack(row, self._errors_of(key, sizes), sizes)
             vectors.append(packed)
-        for depth, stage in enumerate(self._stages):
-            inputs = torch.stack(vectors)
-            vectors = []
-            for group in stage.groups:
-                key = (index, depth, group[0])
-                parts = inputs[group[0] : group[-1] + 1]
-                total, self._errors[key] = four_bits.add_up(parts, factor_of(stage), self._errors_of(key, sizes), sizes)
-                vectors.append(total)
-        mean = four_bits.unpack(vectors[0], sizes, age=self._age)
-        self.traffic.count_allreduce(vectors[0], self.size, inter_node_share=self._inter_node_share)
-        return mean
+
+        def add(parts: Tensor, factor: float, depth: int, first: int) -> Tensor:
+            key = (index, depth, first)
+            total, self._errors[key] = four_bits.add_up(parts, factor, self._errors_of(key, sizes), sizes)
+            return total
+
+        return four_bits.unpack(self._sum_and_count(torch.stack(vectors), add), sizes, age=self._age)
+
+    def _sum_and_count(self, rows: Tensor, add: Callable[[Tensor, float, int, int], Tensor]) -> Tensor:
+        self.traffic.count_allreduce(rows[0], self.size, inter_node_share=self._inter_node_share)
+        return sum_in_stages(rows, self._stages, add)
 
     def _errors_of(self, key: tuple[int, ...], sizes: Tensor) -> Tensor:
         if key not in self._errors:
@@ -107,3 +100,7 @@ class FourBitMixer(ExactMeanMixer):
         self._sizes = [sizes.clone() for sizes in state.get("sizes", ())]
         self._age = state.get("age", 0)
         self._errors = dict(state.get("errors", {}))
+
+
+def first_sum(parts: Tensor, factor: float, *_: int) -> Tensor:
+    return sum_of_rows(parts, factor).to(FIRST_DTYPE)

@@ -12,7 +12,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.graphs.topologies.cliques import Nodes
+from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.kernels.segments import ALL_BLOCKS, PIECE_BLOCKS
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
@@ -32,6 +33,9 @@ __all__ = [
     "inter_node_share",
     "mean_of_packed_rows",
     "stages",
+    "stages_of_means",
+    "sum_in_stages",
+    "sum_of_rows",
 ]
 
 MAX_GROUP = 32
@@ -48,6 +52,10 @@ class Place(NamedTuple):
     vector: int
     first_block: int
 
+    def after(self, blocks: int) -> Place:
+        """Return the place that lies this many blocks further on."""
+        return Place(self.vector, self.first_block + blocks)
+
 
 class Packed(ABC):
     """Vectors of packed blocks. `start_packed` of a mixer returns their mean in the same format.
@@ -58,7 +66,7 @@ class Packed(ABC):
         description: of the values, for stall reports.
 
     Attributes:
-        memory: the vectors, of which a transport has to `fill` each piece before it reads that.
+        memory: the vectors, which may not be written yet. A transport gets their pieces from `read`.
     """
 
     def __init__(self, vectors: Sequence[Tensor], block_bytes: int, description: str) -> None:
@@ -80,22 +88,24 @@ class Packed(ABC):
         else:
             pack(ALL_BLOCKS)
 
-    def fill(self, piece: Tensor) -> None:
-        """Pack the vector up to the end of one of its pieces."""
-        end = piece.data_ptr() + len(piece) - self.memory[0].data_ptr()
-        if self._pack and self._packed_blocks * self.block_bytes < end <= len(self.memory[0]):
-            blocks = range(self._packed_blocks, -(-end // self.block_bytes))
-            self._pack(blocks)
-            self._packed_blocks = blocks.stop
-            if end == len(self.memory[0]):
+    def read(self, place: Place, nbytes: int) -> Tensor:
+        """Return a piece of a rank's vector, which is packed up to there if necessary."""
+        vector = self.memory[place.vector]
+        end_block = place.first_block + nbytes // self.block_bytes
+        end = end_block * self.block_bytes
+        if self._pack and self._packed_blocks < end_block:
+            self._pack(range(self._packed_blocks, end_block))
+            self._packed_blocks = end_block
+            if end == len(vector):
                 # The function keeps the values alive.
                 self._pack = None
+        return vector[end - nbytes : end]
 
     @property
     def vectors(self) -> Sequence[Tensor]:
         """The packed vectors."""
         if self._pack:
-            self.fill(self.memory[0])
+            self.read(Place(0, 0), len(self.memory[0]))
         return self.memory
 
     @abstractmethod
@@ -140,17 +150,39 @@ def stages(size: int, nodes: Nodes = ()) -> list[Stage]:
     return result
 
 
+def stages_of_means(size: int, nodes: Nodes = ()) -> list[Stage]:
+    """Return the same stages with other factors, with which values keep their magnitude. Their product is 1/n too."""
+    return [Stage(groups, len(groups) / sum(map(len, groups))) for groups, _ in stages(size, nodes)]
+
+
+def sum_in_stages(rows: Tensor, plan: Sequence[Stage], add: Callable[[Tensor, float, int, int], Tensor]) -> Tensor:
+    """Return the mean of the rows of a matrix, as ranks take it in stages of consecutive inputs.
+
+    `add` returns the sum of one group, given its rows, their factor, the index of the stage and that of its first row.
+    """
+    for depth, (groups, factor) in enumerate(plan):
+        rows = torch.stack([add(rows[group[0] : group[-1] + 1], factor, depth, group[0]) for group in groups])
+    return rows[0]
+
+
+def sum_of_rows(rows: Tensor | list[Tensor], factor: float) -> Tensor:
+    """Return the sum of some rows times a factor, added in their order and in float32 or better."""
+    first, *others = rows
+    total = first.to(accumulation_dtype(first.dtype), copy=True)
+    for row in others:
+        total += row
+    return total.mul_(factor)
+
+
 def mean_of_packed_rows(packed: Packed) -> list[Tensor]:
     """Return the means of the packed vectors of all replicas, which are `[n, bytes]` each."""
-    means = []
-    for index, vectors in enumerate(packed.vectors):
-        # The last replica that survives has a plain vector, as a rank does.
-        rows = torch.atleast_2d(vectors)
-        for groups, factor in stages(len(rows)):
-            sums = [packed.sum(rows[group[0] : group[-1] + 1], factor, Place(index, 0)) for group in groups]
-            rows = torch.stack(sums)
-        means.append(rows[0])
-    return means
+
+    def add(index: int, parts: Tensor, factor: float, *_: int) -> Tensor:
+        return packed.sum(parts, factor, Place(index, 0))
+
+    # The last replica that survives has a plain vector, as a rank does.
+    matrices = map(torch.atleast_2d, packed.vectors)
+    return [sum_in_stages(rows, stages(len(rows)), partial(add, index)) for index, rows in enumerate(matrices)]
 
 
 @lru_cache(maxsize=16)

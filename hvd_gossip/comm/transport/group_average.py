@@ -25,7 +25,7 @@ from hvd_gossip.comm.transport.halos import Halo
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 
-__all__ = ["Group", "Piece", "cut", "group_average", "slice_bounds"]
+__all__ = ["Group", "Piece", "cut", "group_average"]
 
 
 class Phase(Enum):

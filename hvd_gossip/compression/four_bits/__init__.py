@@ -46,6 +46,7 @@ from hvd_gossip.mixing.kernels.segments import Kernels, count_blocks, pieces
 __all__ = [
     "BLOCK",
     "BLOCK_BYTES",
+    "FIRST_DTYPE",
     "add_up",
     "count_blocks",
     "fingerprint",
@@ -56,6 +57,8 @@ __all__ = [
     "unpack",
 ]
 
+FIRST_DTYPE = torch.bfloat16
+"""Takes the place of this format until a finite mean has shown the sizes of the values."""
 PIECE_ROWS = 4096
 """Operators take the fingerprint of so many rows at a time, for which they need about 100 MB."""
 GROWTH = 3

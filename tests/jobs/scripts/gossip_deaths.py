@@ -25,7 +25,7 @@ from hvd_gossip.comm.transport import (
     dist_graph,
     group_average,
     headers,
-    packed_means,
+    staged_mean,
 )
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
@@ -44,7 +44,7 @@ POINTS = {
     "after the messages": (chunks.Arrivals, "count"),
     "before the scatter": (group_average.Piece, "scatter"),
     "before the gather": (group_average.Piece, "gather"),
-    "before the packed sum": (packed_means.StageMean, "reduce"),
+    "before the packed sum": (staged_mean.StageFormat, "reduce"),
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
     "before the background average": (NeighborMixer, "start"),

@@ -142,6 +142,16 @@ def test_bytes_and_messages_are_counted_exactly(here):
     mixer.free()
 
 
+@pytest.mark.parametrize(("compression", "nbytes"), [(None, 80), (torch.bfloat16, 40)], ids=str)
+def test_both_parts_of_complex_numbers_count_as_traffic(here, compression, nbytes):
+    graphs = schedule("one_peer_exponential", here.size)
+    mixer = NeighborMixer(here, graphs, compression)
+    mixer.set_round(0, 0)
+    mixer.mix([torch.zeros(10, dtype=torch.complex64)])
+    assert mixer.traffic.bytes == len(graphs(0).row(here.rank).destinations) * nbytes
+    mixer.free()
+
+
 def test_a_graph_for_another_number_of_ranks_is_refused(here):
     with pytest.raises(ValueError, match=f"made for {here.size + 1} replicas, but this job has {here.size} ranks"):
         NeighborMixer(here, StaticSchedule(ring(here.size + 1)))

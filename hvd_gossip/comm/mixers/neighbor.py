@@ -37,7 +37,7 @@ from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, is_sliced
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, check_exact, check_messages, copy_to, lacks_neighbors
-from hvd_gossip.mixing.dtypes import as_real, sent_dtype
+from hvd_gossip.mixing.dtypes import as_real, sent_bytes
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean
 from hvd_gossip.mixing.traffic import Traffic
@@ -471,7 +471,7 @@ class NeighborMixer(RankMixer):
     # Traffic and stall reports
 
     def _sent_bytes(self, buffers: Buffers) -> int:
-        return sum(buffer.numel() * sent_dtype(buffer.dtype, self._compression).itemsize for buffer in buffers)
+        return sum(sent_bytes(buffer, self._compression) for buffer in buffers)
 
     def _count_average(self, buffers: Buffers, messages: int) -> None:
         """Add an average with neighbors to the traffic; shared memory counts as the messages that it replaces."""

@@ -225,10 +225,8 @@ def mix_last(mixer: Mixer, x: Buffers, is_global: bool = False) -> None:
     average = Average(x, is_global)
     if overlaps(mixer, average):
         mixer.start(average, out=x)
-    elif is_global:
-        mixer.allreduce_mean(x)
     else:
-        mixer.mix(x)
+        average_now(mixer, average)
 
 
 def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:

@@ -61,9 +61,10 @@ def test_half_precision_on_the_wire_is_near(here):
 
 @pytest.mark.parametrize("chunk", [8, 24, 1 << 20])
 @pytest.mark.parametrize("shape", [(), (0,), (5,), (4, 7)])
-def test_sum_of_integers_is_exact_at_any_chunk(here, shape, chunk):
+def test_sum_of_integers_is_exact_at_any_chunk(here, shape, chunk, monkeypatch):
+    monkeypatch.setattr(allreduce, "CHUNK_BYTES", chunk)
     tensor = torch.full(shape, 2**40 + here.rank, dtype=torch.int64)
-    allreduce.sum_(here, tensor, chunk)
+    allreduce.sum_(here, tensor)
     assert torch.equal(tensor, torch.full(shape, here.size * 2**40 + here.size * (here.size - 1) // 2))
 
 
@@ -77,11 +78,12 @@ def test_strided_tensors_keep_their_strides(here):
 
 @pytest.mark.parametrize("chunk", [1, 7, 1 << 20])
 @pytest.mark.parametrize("dtype", [*FLOATS, torch.int64, torch.bool], ids=str)
-def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk):
+def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk, monkeypatch):
+    monkeypatch.setattr("hvd_gossip.comm.transport.broadcast.CHUNK_BYTES", chunk)
     for root in range(here.size):
         tensor = (values(here.size, torch.float32, 3, 5)[here.rank] + here.rank).to(dtype).t()
         expected = (values(here.size, torch.float32, 3, 5)[root] + root).to(dtype).t()
-        assert torch.equal(broadcast_(here, tensor, root, chunk), expected)
+        assert torch.equal(broadcast_(here, tensor, root), expected)
 
 
 @needs_horovod

@@ -40,35 +40,23 @@ STEP = "optimizer.step, an average"
 _sums: weakref.WeakKeyDictionary[World, dict[bool, Sums]] = weakref.WeakKeyDictionary()
 
 
-def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
-    """Replace a tensor by its sum over ranks, `x <- sum_i x_i`; 16-bit floats are summed in float32 and rounded once.
+def sum_(world: World, tensor: Tensor) -> Tensor:
+    """Replace a tensor by its sum over ranks, `x <- sum_i x_i`, and return it.
 
-    Args:
-        world: the ranks.
-        tensor: any shape, any dtype; the same on every rank.
-        chunk_bytes: at most so many bytes are reduced in one call.
-
-    Returns:
-        The tensor given.
+    It may have any shape and dtype, which are the same on all ranks. 16-bit floats are summed in float32.
     """
-    return tensor.copy_(world.attempt(lambda: reduced(world, tensor, 1, chunk_bytes, "a sum")))
+    return tensor.copy_(world.attempt(lambda: reduced(world, tensor, 1, "a sum")))
 
 
-def mean_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES, operation: str = "an average") -> Tensor:
-    """Replace a tensor by its mean over ranks, `x <- sum_i x_i / n`; 16-bit floats are summed and divided in float32.
-
-    Integers are divided with rounding towards minus infinity.
+def mean_(world: World, tensor: Tensor, operation: str = "an average") -> Tensor:
+    """Replace a tensor by its mean over ranks, `x <- sum_i x_i / n`, and return it. Integers are rounded down.
 
     Args:
         world: the n ranks.
-        tensor: any shape, any dtype but bool; the same on every rank.
-        chunk_bytes: at most so many bytes are reduced in one call.
+        tensor: as for `sum_`, but not of bool.
         operation: what the user has called, for messages.
-
-    Returns:
-        The tensor given.
     """
-    return tensor.copy_(world.attempt(lambda: reduced(world, tensor, world.size, chunk_bytes, operation)))
+    return tensor.copy_(world.attempt(lambda: reduced(world, tensor, world.size, operation)))
 
 
 def means_(world: World, tensors: Sequence[Tensor]) -> None:
@@ -83,9 +71,7 @@ def means_(world: World, tensors: Sequence[Tensor]) -> None:
         torch._foreach_copy_(bucket, list(map(Tensor.view_as, means, bucket)))
 
 
-def reduced(
-    world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operation: str, sums: Sums | None = None
-) -> Tensor:
+def reduced(world: World, tensor: Tensor, divisor: int, operation: str, sums: Sums | None = None) -> Tensor:
     """Return `sum_i x_i / divisor`; perhaps in place, but not where the ranks begin again if one of them dies."""
     if world.size == 1:
         return tensor
@@ -103,7 +89,7 @@ def reduced(
         work = torch.empty_like(tensor, dtype=dtype, device="cpu", memory_format=torch.contiguous_format).copy_(tensor)
     values = as_real(work.view(-1))
     # The shape is the same everywhere, so a tensor without elements is skipped by all ranks alike.
-    for chunk in values.split(max(1, chunk_bytes // values.element_size())) if values.numel() else ():
+    for chunk in values.split(max(1, CHUNK_BYTES // values.element_size())) if values.numel() else ():
         # In place, an interrupt must never leave a sum where the caller expects a mean.
         sum_values(world, chunk, operation, sums, divisor if work is tensor else 1)
     if divisor != 1 and work is not tensor:
@@ -171,7 +157,7 @@ class Sums:
 
     def mean_(self, buffer: Tensor) -> None:
         """Replace a buffer of a step by its mean, bit for bit as the function `mean_` does."""
-        buffer.copy_(reduced(self._world, buffer, self._ranks.size, CHUNK_BYTES, STEP, self))
+        buffer.copy_(reduced(self._world, buffer, self._ranks.size, STEP, self))
 
     def mean_of_16_bits(self, tensor: Tensor, purpose: str) -> Tensor | None:
         """Return the mean over ranks in half the bytes of a sum in float32; None where the network is no TCP."""

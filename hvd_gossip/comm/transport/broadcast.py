@@ -18,26 +18,25 @@ if TYPE_CHECKING:
 __all__ = ["broadcast_", "broadcast_bytes"]
 
 
-def broadcast_(world: World, tensor: Tensor, root: int, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
+def broadcast_(world: World, tensor: Tensor, root: int) -> Tensor:
     """Overwrite a tensor with that of rank `root`, bit for bit, and return it.
 
     Args:
         world: the ranks.
         tensor: any shape, any dtype; the same on every rank.
         root: whose values are sent.
-        chunk_bytes: at most so many bytes are sent in one call.
     """
     work = tensor.detach().to("cpu").resolve_conj().resolve_neg().contiguous()
     # As bytes, so that NaNs keep their bits and every dtype can travel.
-    world.attempt(lambda: broadcast_bytes(world.comm, mpi_buffer(work), root, chunk_bytes))
+    world.attempt(lambda: broadcast_bytes(world.comm, mpi_buffer(work), root))
     with torch.no_grad():
         if world.rank != root:
             tensor.copy_(work)
     return tensor
 
 
-def broadcast_bytes(comm: Intracomm, data: Any, root: int, chunk_bytes: int = CHUNK_BYTES) -> None:
+def broadcast_bytes(comm: Intracomm, data: Any, root: int) -> None:
     """Overwrite memory with that of rank `root`; as many bytes on every rank."""
-    for start in range(0, len(data), chunk_bytes):
-        chunk = data[start : start + chunk_bytes]
+    for start in range(0, len(data), CHUNK_BYTES):
+        chunk = data[start : start + CHUNK_BYTES]
         comm.Bcast([chunk, len(chunk), MPI.BYTE], root=root)

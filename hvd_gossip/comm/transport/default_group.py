@@ -77,7 +77,7 @@ def start_default_group(world: World, backend: str) -> tuple[str, int] | None:
 def connecting_on_demand() -> Iterator[None]:
     """Let the Gloo groups that are created inside connect two ranks only when they first exchange something.
 
-    Otherwise each rank opens a socket to every other one. PyTorch before 2.8 ignores the variable.
+    Otherwise each rank opens a socket to every other one.
     """
     is_set = LAZY_GLOO in os.environ
     os.environ.setdefault(LAZY_GLOO, "1")

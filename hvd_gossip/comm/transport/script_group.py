@@ -114,9 +114,7 @@ class ScriptGroup:
         firsts: dict[object, int] = {}
         self.nodes = [firsts.setdefault(name, rank) for rank, name in enumerate(names)]
         self.spans_nodes = len(firsts) > 1
-        # Older versions of PyTorch cannot close a private group.
-        has_subgroups = not self.blocks_host and hasattr(dist.ProcessGroup, "shutdown")
-        self.subgroups = subgroups_of(group or dist.group.WORLD, device) if has_subgroups else None
+        self.subgroups = None if self.blocks_host else subgroups_of(group or dist.group.WORLD, device)
 
     def connect(self, stages: Sequence[Members]) -> None:
         """Let this rank's group of each stage use `collective` if NCCL allows that. All ranks call this together."""

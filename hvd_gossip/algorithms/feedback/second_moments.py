@@ -29,7 +29,6 @@ from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import SQUARE_BYTES, Floor, Gradients, PackedSquares, Replacements
 from hvd_gossip.migrations.few_bits import upgrade_squares
 from hvd_gossip.mixing.base import IdentityMixer, Mixer
-from hvd_gossip.mixing.kernels.segments import count_blocks
 from hvd_gossip.mixing.kernels.tensor_lists import (
     CACHE_SIZE,
     Forms,
@@ -252,7 +251,7 @@ class SecondMoments:
         if self.delayed and self.delayed.work:
             self.delayed.work.discard()
         self.delayed = None
-        if delayed := upgrade_squares(state, pack_values):
+        if delayed := upgrade_squares(state, few_bits.pack_values):
             self.delayed = Delayed(delayed["positions"], delayed["own"])
 
 
@@ -282,14 +281,6 @@ def remove_gains(optimizers: Sequence[Block], feedback: Mapping[str, Any]) -> No
             if state.keys().isdisjoint({"acc_delta", "grad_avg"}):
                 for name in state.keys() & SECOND_MOMENTS:
                     state[name].div_(gain**2)
-
-
-def pack_values(squares: Tensor) -> Tensor:
-    """Pack a vector of squares, or one for each replica."""
-    roots = torch.atleast_2d(squares.sqrt())
-    packed = roots.new_empty(len(roots), SQUARE_BYTES * count_blocks(roots.shape[1]), dtype=torch.uint8)
-    few_bits.pack_matrix_squares(roots, packed)
-    return packed.squeeze(0)
 
 
 def pack(blocks: Sequence[Trained], values: Sequence[TensorList], floors: Floors | None) -> PackedSquares:

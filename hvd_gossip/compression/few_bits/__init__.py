@@ -53,6 +53,7 @@ __all__ = [
     "Replacements",
     "pack_matrix_squares",
     "pack_squares",
+    "pack_values",
     "replace_squares",
 ]
 
@@ -127,6 +128,14 @@ def pack_matrix_squares(values: Tensor, packed: Tensor, floor: Floor | None = No
             continue
         squares = reference.raise_squares(part.square(), *own_floor, limit) if own_floor else part.square()
         packed[:, place] = reference.pack_squares(whole_blocks(squares))
+
+
+def pack_values(squares: Tensor) -> Tensor:
+    """Pack a vector of squares, or one for each replica."""
+    roots = torch.atleast_2d(squares.sqrt())
+    packed = roots.new_empty(len(roots), SQUARE_BYTES * count_blocks(roots.shape[1]), dtype=torch.uint8)
+    pack_matrix_squares(roots, packed)
+    return packed.squeeze(0)
 
 
 class PackedSquares(Packed):

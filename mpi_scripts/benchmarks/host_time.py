@@ -39,7 +39,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 import hvd_gossip.torch as hvd
 from hvd_gossip.bench.methods import allow_late_steps
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
-from hvd_gossip.comm.transport import batches, choice, messages, script_group, staged_mean, subgroups, torch_group
+from hvd_gossip.comm.transport import batches, choice, messages, script_group, subgroups, torch_group
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.routes import Routes, direct_transport
@@ -256,7 +256,8 @@ def pretend_gpu(stack: ExitStack) -> None:
         (four_bits.KERNELS, "triton", lambda *_: modules[four_bits.KERNELS._module]),
         (torch.Tensor, "is_cpu", False),
         (buckets, "MIN_BUCKET_LENGTH", four_bits.BLOCK),
-        (staged_mean, "ALIGNED_BLOCKS", 1),
+        # An older release has this constant elsewhere.
+        (sys.modules.get("hvd_gossip.comm.transport.staged_mean", exchange), "ALIGNED_BLOCKS", 1),
     )
     limits = [
         (buckets, "MAX_BUCKET_LENGTH"),

@@ -49,8 +49,7 @@ class AdaRule(NamedTuple):
 
 def stored_rule(folder: Path) -> AdaRule | None:
     """Return the rule that gives the graph of the run in a folder, or None if there is no such run or rule."""
-    path = folder / run_folder.CONFIG
-    graph = run_folder.read_config(path).get("graph") if path.exists() else None
+    graph = run_folder.config_of(folder).get("graph")
     if graph == UNFITTED_ADA:
         return AdaRule(is_fitted=False)
     match = FITTED.fullmatch(str(graph))

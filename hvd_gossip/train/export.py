@@ -28,7 +28,7 @@ from hvd_gossip.train.options import OWN, TrainConfig
 from hvd_gossip.train.own_recipe import local_optimizer
 from hvd_gossip.train.process_group import SingleProcess
 from hvd_gossip.train.records import log, run_folder
-from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints
+from hvd_gossip.train.records.checkpoint import Position
 from hvd_gossip.train.records.data_record import check_same_data, edited_files
 from hvd_gossip.train.records.entries import merged_entries
 from hvd_gossip.train.records.merged import MERGED, describe_score, is_current, portable_state, write_merged
@@ -56,11 +56,11 @@ def export(run: Path, out: Path | None = None, task: str | None = None, data_fol
         raise ValueError(f"--out must be a file such as model.pt in a folder that exists, but got {out}.")
     if not (run / run_folder.CONFIG).exists():
         raise ValueError(f"{run} is not a run folder: it has no {run_folder.CONFIG}.")
-    trained = [part for part in run_folder.parts_of(run) if complete_checkpoints(part / "checkpoints")]
+    trained = [part for part in run_folder.parts_of(run) if run_folder.checkpoints_of(part)]
     if not trained:
         return copy_kept_model(run_folder.parts_of(run)[-1], out)
     run = trained[-1]
-    position, place = complete_checkpoints(run / "checkpoints")[-1]
+    position, place = run_folder.checkpoints_of(run)[-1]
     config = stored_config(run, task, data_folder)
     load_task = cache(lambda: setup.load_task(config, config.n or 1))
     mean = read_mean(place, lambda: initial_model.first_model(config, load_task()))

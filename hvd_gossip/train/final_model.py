@@ -10,9 +10,9 @@ from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.train.records import log
-from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.entries import merged_entries
 from hvd_gossip.train.records.merged import MERGED, describe_score, write_merged
+from hvd_gossip.train.records.run_folder import checkpoints_of
 from hvd_gossip.utils.terminal import printable, shell_path
 
 __all__ = ["show_kept_model", "write_final_model"]
@@ -25,7 +25,7 @@ def show_kept_model(group: ProcessGroup, config: TrainConfig) -> None:
         return
     if (folder / MERGED).exists():
         print(printable(f"model: {folder / MERGED}"), flush=True)
-    elif config.merge is not False and complete_checkpoints(folder / "checkpoints"):
+    elif config.merge is not False and checkpoints_of(folder):
         print(f"model: not written; use hvd-gossip export {shell_path(folder)}", flush=True)
 
 

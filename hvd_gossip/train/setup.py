@@ -211,11 +211,10 @@ def select_samples(task: Task, config: TrainConfig) -> Task:
 
 def keep_recipe(config: TrainConfig, n: int) -> TrainConfig:
     """Return the configuration with the kind of recipe that its run folder was begun with, if the user names none."""
-    path = configuration.run_path(config, n) / run_folder.CONFIG
     missing = [name for name in configuration.RECIPE_RULES if getattr(config, name) is None]
     if not missing:
         return config
-    rules = run_folder.read_config(path) if path.exists() else configuration.RECIPE_RULES
+    rules = run_folder.config_of(configuration.run_path(config, n)) or configuration.RECIPE_RULES
     return dataclasses.replace(config, **{name: rules[name] for name in missing})
 
 
@@ -278,8 +277,7 @@ def choose_algorithm(config: TrainConfig, n: int, spans_nodes: bool | None = Non
         folder = folder.with_name(prefix + folder.name)
         if not folder.exists() and (earlier := earlier_gossip_folder(folder, prefix + config.task)).exists():
             folder = earlier
-    path = folder / run_folder.CONFIG
-    stored = run_folder.read_config(path) if path.exists() else {}
+    stored = run_folder.config_of(folder)
     if request.is_open and has_fallen_back(stored):
         kept = {name: stored[name] for name in ("algorithm", "compression", "overlap")}
         return dataclasses.replace(config, run=config.run or str(folder), **kept)
@@ -304,10 +302,8 @@ def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> Trai
     # Other nodes than before must find the same folder; one node names it after its graph.
     folders = [configuration.run_path(dataclasses.replace(config, graph=name), n) for name in (AUTO, DENSE)]
     for folder in folders:
-        if (path := folder / run_folder.CONFIG).exists():
-            return dataclasses.replace(
-                config, graph=run_folder.read_config(path).get("graph", graph), run=config.run or str(folder)
-            )
+        if stored := run_folder.config_of(folder):
+            return dataclasses.replace(config, graph=stored.get("graph", graph), run=config.run or str(folder))
     return dataclasses.replace(config, graph=graph, run=config.run or str(folders[graph == DENSE]))
 
 

@@ -12,13 +12,13 @@ from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout, check_sa
 from hvd_gossip.train.extension import loaded_files
 from hvd_gossip.train.optimizers import closest_builtin
 from hvd_gossip.train.process_group import from_first
-from hvd_gossip.train.records.checkpoint import Checkpoints, Saved, complete_checkpoints, read_files
+from hvd_gossip.train.records.checkpoint import Checkpoints, Saved, read_files
 from hvd_gossip.train.records.checksums import check_continuation, record_checksums
 from hvd_gossip.train.records.data_record import describe_data, record_data
 from hvd_gossip.train.records.entries import EpochState
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.merged import MERGED
-from hvd_gossip.train.records.run_folder import ABOUT, CONFIG, read_config, save_about
+from hvd_gossip.train.records.run_folder import ABOUT, CONFIG, checkpoints_of, read_config, save_about
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.state import TrainState
 from hvd_gossip.utils.terminal import shell_path
@@ -119,7 +119,7 @@ class RunStart:
     def _has_ended_without_checkpoints(self) -> bool:
         folder = self._folder
         is_told = 0 in (self._config.keep_checkpoints, read_config(folder / CONFIG)["keep_checkpoints"])
-        if not is_told or complete_checkpoints(folder / "checkpoints"):
+        if not is_told or checkpoints_of(folder):
             return False
         records = read(folder / "metrics.jsonl")
         is_done = len(records) == self._epochs and "diverged" not in records[-1]

@@ -28,8 +28,9 @@ from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.own_recipe import parameters_of
 from hvd_gossip.train.records import log, run_folder
-from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_files, read_manifest
+from hvd_gossip.train.records.checkpoint import Position, read_files, read_manifest
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.batches import map_tensors
 from hvd_gossip.utils.model_state import Snapshot
@@ -60,7 +61,7 @@ def newest(run: Path) -> tuple[Position, Path]:
     Raises:
         ValueError: there is none; says why, and what to do.
     """
-    if checkpoints := complete_checkpoints(run / "checkpoints"):
+    if checkpoints := run_folder.checkpoints_of(run):
         return checkpoints[-1]
     if not (run / run_folder.CONFIG).exists():
         what = "is not a run folder" if run.is_dir() else "is a file" if run.exists() else "does not exist"
@@ -98,7 +99,7 @@ def check_epochs_left(config: TrainConfig, done: int) -> None:
     # Part after part of an elastic run may be started; the last ones find all epochs done.
     if not config.keep_epochs or config.elastic or done < (config.epochs or 0):
         return
-    if not complete_checkpoints(Path(config.run or "") / "checkpoints"):
+    if not run_folder.checkpoints_of(Path(config.run or "")):
         raise ValueError(
             f"--keep_epochs leaves nothing to train: --epochs is {config.epochs}, and {config.init_from} has already "
             f"completed {done}. Set --epochs above {done}, or remove --keep_epochs to train all epochs again."
@@ -109,7 +110,7 @@ def is_needed(config: TrainConfig) -> bool:
     """Return whether a run has to read the one that it starts from, which may have been deleted since."""
     if not config.init_from:
         return False
-    own = complete_checkpoints(Path(config.run or "") / "checkpoints")
+    own = run_folder.checkpoints_of(Path(config.run or ""))
     # Before format 3, a simulation did not save its frozen parameters.
     return not own or read_manifest(own[-1][1])["format"] < 3
 
@@ -258,7 +259,7 @@ def install_optimizer_state(
     """
     if state.optimizer_kind != kind_of(optimizer):
         return
-    own = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+    own = parameters_of(optimizer)
     for name, parameter in named:
         shape = parameter.shape[1:] if is_stacked else parameter.shape
         for key, value in state.optimizer.get(name, {}).items() if parameter in own else ():

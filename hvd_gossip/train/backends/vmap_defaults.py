@@ -38,10 +38,8 @@ def with_vmap_defaults(given: TrainConfig, config: TrainConfig, recipe: Recipe) 
     precision = given.precision or ("tf32" if config.precision == "auto" else config.precision)
     if not recipe.vmap_on_gpu or config.n == 1 or given.channels_last or precision not in ("fp32", "tf32"):
         return config
-    path = configuration.run_path(config, config.n) / run_folder.CONFIG
-    if path.exists():
+    if stored := run_folder.config_of(configuration.run_path(config, config.n)):
         # A run keeps its settings on any device, because the memory format is also that of its checkpoints.
-        stored = run_folder.read_config(path)
         applies = stored["precision"] == precision and not stored["channels_last"]
     else:
         applies = devices.choose(config.device, 0, 1).type == "cuda" and not config.compile

@@ -15,8 +15,7 @@ from hvd_gossip.migrations.checksums import FORMAT, current_checksums, current_c
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.fingerprints import Fingerprint, fingerprint, is_same_data
 from hvd_gossip.tasks.source_files import SourceDigests, changed_files
-from hvd_gossip.train.records.checkpoint import complete_checkpoints
-from hvd_gossip.train.records.run_folder import ABOUT, read_about, write_about
+from hvd_gossip.train.records.run_folder import ABOUT, checkpoints_of, read_about, write_about
 from hvd_gossip.utils.terminal import shell_path
 
 __all__ = [
@@ -143,9 +142,8 @@ def check_continuation(folder: Path, task: Task, extension: Mapping[str, str] | 
     """
     stored = read_checksums(folder)
     now = take_checksums(task, extension, stored)
-    has_model = complete_checkpoints(folder / "checkpoints")
     advice = "Choose another folder with --run."
-    if has_model:
+    if checkpoints_of(folder):
         advice += f" To start from its model, add --init_from {shell_path(folder)}."
     if is_finished and (changed := changed_parts(stored, now)):
         raise ValueError(

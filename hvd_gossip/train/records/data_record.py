@@ -8,9 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hvd_gossip.tasks import DataSummary, Task
-from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.checksums import changed_code, changed_data, have_changed, read_checksums, take_checksums
-from hvd_gossip.train.records.run_folder import ABOUT, has_begun, read_about
+from hvd_gossip.train.records.run_folder import ABOUT, checkpoints_of, has_begun, read_about
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.terminal import shell_path
 
@@ -62,7 +61,7 @@ def record_data(folder: Path, task: Task) -> None:
                 "start a new run with --run."
             )
         samples = read_checksums(folder).samples
-        if samples not in (None, len(task.train)) and complete_checkpoints(folder / "checkpoints"):
+        if samples not in (None, len(task.train)) and checkpoints_of(folder):
             raise ValueError(
                 f"{folder}: the data has changed from {samples} to {len(task.train)} training samples. "
                 f"Choose another folder with --run. To start from its model, add --init_from {shell_path(folder)}."

@@ -30,7 +30,7 @@ from hvd_gossip.migrations.runs import Conventions, conventions_of
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.records.checkpoint import check_format, complete_checkpoints
+from hvd_gossip.train.records.checkpoint import Position, check_format, complete_checkpoints
 from hvd_gossip.utils.cores import count_cores, processor_name, usable_cores
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.terminal import shell_path
@@ -41,8 +41,10 @@ __all__ = [
     "ABOUT",
     "CONFIG",
     "MethodTraits",
+    "checkpoints_of",
     "choose_part",
     "claim",
+    "config_of",
     "has_begun",
     "lock",
     "parts_of",
@@ -178,6 +180,16 @@ def read_config(path: Path) -> dict[str, Any]:
     return configuration.unflatten(configuration.stored(configuration.flat(values)))
 
 
+def config_of(folder: Path) -> dict[str, Any]:
+    """Return `read_config` of the run in a folder, or an empty dictionary if there is no run."""
+    return read_config(folder / CONFIG) if (folder / CONFIG).exists() else {}
+
+
+def checkpoints_of(folder: Path) -> list[tuple[Position, Path]]:
+    """Return the positions and the folders of a run's complete checkpoints, oldest first."""
+    return complete_checkpoints(folder / "checkpoints")
+
+
 def read_options(folder: Path) -> TrainConfig:
     """Return the options of a stored run, without those that this release does not know.
 
@@ -238,7 +250,7 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
         origin = {name: saved[name] for name in ("init_from", "keep_epochs") if len(parts) > 1}
         return dataclasses.replace(config, run=str(parts[-1]), **origin)
     run = str(first.with_name(f"{first.name}-part{len(parts) + 1}"))
-    if trained := [part for part in parts if complete_checkpoints(part / "checkpoints")]:
+    if trained := [part for part in parts if checkpoints_of(part)]:
         return dataclasses.replace(config, run=run, init_from=str(trained[-1]), keep_epochs=True)
     return dataclasses.replace(config, run=run)
 
@@ -293,9 +305,7 @@ def save_about(
 def has_begun(folder: Path) -> bool:
     """Return whether a run has saved a checkpoint or the record of an epoch."""
     records = folder / "metrics.jsonl"
-    has_results = bool(complete_checkpoints(folder / "checkpoints")) or (
-        records.exists() and records.stat().st_size > 0
-    )
+    has_results = bool(checkpoints_of(folder)) or (records.exists() and records.stat().st_size > 0)
     return has_results and (folder / ABOUT).exists()
 
 

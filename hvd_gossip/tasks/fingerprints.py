@@ -155,8 +155,7 @@ def summarize(batch: Any) -> dict[str, int]:
 def read_round(samples: Samples, indices: list[int], generators: list[Any]) -> dict[str, str]:
     """Return the summary of each part of these samples."""
     summaries: dict[str, Summary] = {}
-    with fixed_numbers(generators), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with fixed_numbers(generators), warnings.catch_warnings(action="ignore"):
         for start in range(0, len(indices), BATCH_SIZE):
             try:
                 batch = samples.__getitems__(indices[start : start + BATCH_SIZE])

@@ -15,7 +15,7 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import Precision
 from hvd_gossip.tasks.datasets import targets_of
 from hvd_gossip.train.backends.device import kept_random_state
-from hvd_gossip.train.backends.loading import in_format
+from hvd_gossip.train.backends.loading import Batch, in_format
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.batches import call_model, copy_batch, on_device, tensors_of
 from hvd_gossip.utils.model_state import preserved
@@ -83,12 +83,11 @@ def batch_loss(task: Task, model: nn.Module, call: Callable[..., Any], inputs: A
     return task.loss(call_model(call, model, inputs), targets_of(inputs, targets))
 
 
-def store_channels_last(model: nn.Module, is_enabled: bool = True) -> nn.Module:
+def store_channels_last(model: nn.Module) -> nn.Module:
     """Set the memory format of the kernels of 2D convolutions. Unlike `Module.to`, this accepts 3D ones beside them."""
-    memory_format = torch.channels_last if is_enabled else torch.contiguous_format
     for parameter in model.parameters():
         if parameter.dim() == 4:
-            parameter.data = torch.empty_like(parameter, memory_format=memory_format).copy_(parameter.data)
+            parameter.data = torch.empty_like(parameter, memory_format=torch.channels_last).copy_(parameter.data)
     return model
 
 
@@ -145,7 +144,8 @@ class Computation:
         if self.channels_last or precision in AUTOCAST_DTYPES:
             self._try_model()
         if config.probe_every and precision in AUTOCAST_DTYPES:
-            self._try_probe()
+            with self._trial("Probes compute without autocast, which this model needs", "--probe_every 0") as batch:
+                self.plain_loss(model, *batch)
         if config.compile:
             with refused("torch.compile fails on this machine", "--compile false"):
                 torch.compile(lambda x: x + 1)(torch.zeros(2, device=device))
@@ -160,18 +160,17 @@ class Computation:
         """Take a gradient: not every operator has 16 bits, and `view` needs the usual memory format."""
         remedies = {"--precision fp32": self.precision in AUTOCAST_DTYPES, "--channels_last false": self.channels_last}
         remedy = " or ".join(option for option, applies in remedies.items() if applies)
-        with kept_random_state(self._device), preserved(self._model, with_structure=True):
-            batch = self._task.test.__getitems__([0] * max(2, self._task.min_batch_size))
-            inputs, targets = on_device(batch, self._device)
-            with refused(f"The model fails with {self} on {self._device.type}", remedy):
-                self.loss(self._model, inputs, targets).backward()
+        with self._trial(f"The model fails with {self} on {self._device.type}", remedy) as batch:
+            self.loss(self._model, *batch).backward()
         self._model.zero_grad()
 
-    def _try_probe(self) -> None:
+    @contextlib.contextmanager
+    def _trial(self, what: str, remedy: str) -> Iterator[Batch]:
+        """Yield a small batch for a pass that leaves no trace, and whose error is `refused`."""
         with kept_random_state(self._device), preserved(self._model, with_structure=True):
             batch = on_device(self._task.test.__getitems__([0] * max(2, self._task.min_batch_size)), self._device)
-            with refused("Probes compute without autocast, which this model needs", "--probe_every 0"):
-                self.plain_loss(self._model, *batch)
+            with refused(what, remedy):
+                yield batch
 
     def loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
         """Return the loss of a training batch. `call` is the model, or calls it with the tensors of a replica."""

@@ -203,8 +203,7 @@ def run(model: nn.Module, batch: Batch, samples: int) -> Pass:
     targets = targets_of(inputs, given)
     observer = Observer()
     # Some models take gradients in their forward pass.
-    with torch.set_grad_enabled(model.training), warnings.catch_warnings(), observer.watching():
-        warnings.simplefilter("ignore")
+    with torch.set_grad_enabled(model.training), warnings.catch_warnings(action="ignore"), observer.watching():
         outputs = call_model(model, model, inputs)
     labels = labels_of(targets)
     has_read_labels = None
@@ -293,8 +292,7 @@ def default_metric(task: Task, test: Pass) -> Metric:
 def try_metrics(model: nn.Module, task: Task, test: Pass, device: torch.device, precision: str) -> Scores:
     """Return the scores of the first test batch, or of the whole test set if a metric needs more samples."""
     found = Totals(task, device)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):
         with test.observer.watching():
             with autocast(device, precision):
                 found.update_sums(test.outputs, test.targets, test.samples)

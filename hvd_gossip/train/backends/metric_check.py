@@ -46,8 +46,7 @@ def check_per_sample(model: nn.Module, task: Task, device: torch.device, precisi
     indices = spread_indices(len(task.test), range(count))
     model.eval()
     for name, metric in mean_metrics(task).items():
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with warnings.catch_warnings(action="ignore"):
             is_wrong = count > 1 and metric is not ACCURACY and depends_on_batch(metric, compute, indices)
         if is_wrong:
             raise SampleError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -33,7 +33,7 @@ from hvd_gossip.train.backends.fitted_task import (
     training_title,
 )
 from hvd_gossip.train.backends.loading import Batch
-from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, training_batch, trial
+from hvd_gossip.train.backends.trial_passes import Observer, first_test_batch, full_batch, training_batch, trial
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, tensors_of
@@ -189,6 +189,19 @@ def initialize_lazy_modules(model: nn.Module, task: Task, device: torch.device, 
             call_model(model, model, training_batch(task, TRIAL_SAMPLES, device)[0])
 
 
+@contextlib.contextmanager
+def quiet_trial(model: nn.Module, config: TrainConfig, device: torch.device) -> Iterator[None]:
+    """Try training passes inside. Errors name the task, and warnings are left to the run itself."""
+    title = training_title(config)
+    with explained(title), trial(model, device, config.precision), warnings.catch_warnings(action="ignore"):
+        yield
+
+
+def is_same_loss(first: Tensor, second: Tensor, device: torch.device) -> bool:
+    """Return whether two passes have given the same loss. A GPU may sum in another order each time."""
+    return is_close(first, second, 1e-3 if device.type == "cuda" else 1e-6)
+
+
 def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
     """Return the size below which the last batch of an epoch joins the one before it."""
     task = setup.task
@@ -201,13 +214,7 @@ def smallest_batch(setup: Setup, model: nn.Module, device: torch.device) -> int:
         values[norm] = min(outputs[:, 0].numel(), values.get(norm, outputs.numel()))
 
     try:
-        with (
-            explained(""),
-            trial(model, device, setup.config.precision),
-            contextlib.ExitStack() as hooks,
-            warnings.catch_warnings(),
-        ):
-            warnings.simplefilter("ignore")
+        with quiet_trial(model, setup.config, device), contextlib.ExitStack() as hooks:
             for norm in norms:
                 hooks.enter_context(norm.register_forward_hook(count))
             batch_loss(task, model, model, *training_batch(task, 1, device))
@@ -227,13 +234,7 @@ def check_all_trained(model: nn.Module, task: Task, config: TrainConfig, device:
     leaves = []
     for _ in range(2):
         inputs, targets = copy_batch(map_tensors(lambda x: x.detach() if isinstance(x, Tensor) else x, batch))
-        with (
-            explained(training_title(config)),
-            trial(model, device, config.precision),
-            observer.watching(),
-            warnings.catch_warnings(),
-        ):
-            warnings.simplefilter("ignore")
+        with quiet_trial(model, config, device), observer.watching():
             leaves.append(leaves_of(batch_loss(task, model, model, inputs, targets)) - own)
     # A model may take gradients with respect to tensors that it creates in each pass, or to fixed points.
     lasting = set() if observer.takes_gradients else leaves[0] & leaves[1]
@@ -253,8 +254,7 @@ def check_resumable(model: nn.Module, task: Task, config: TrainConfig, device: t
         with seeded(0, device=device):
             return batch_loss(task, model, model, *copy_batch(batch)).detach()
 
-    with explained(training_title(config)), trial(model, device, config.precision), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with quiet_trial(model, config, device):
         snapshot = Snapshot(model)
         loss()
         lost: list[str] = []
@@ -265,7 +265,7 @@ def check_resumable(model: nn.Module, task: Task, config: TrainConfig, device: t
         snapshot.restore()
         apply(decode_changes(saved, snapshot, device))
         resumed = loss()
-    if not is_close(resumed, uninterrupted, 1e-3 if device.type == "cuda" else 1e-6):
+    if not is_same_loss(resumed, uninterrupted, device):
         raise ValueError(
             f"{title_of(config)}: the loss depends on the attribute {lost[0]}, which checkpoints cannot hold. Keep it "
             "in tensors, numbers, lists or dicts."
@@ -316,7 +316,7 @@ def check_simulated_model(model: nn.Module, setup: Setup, device: torch.device) 
         return None
     loss = partial(batch_loss, setup.task, model)
     with explained(training_title(config)):
-        batch = training_batch(setup.task, max(setup.task.min_batch_size, config.data.batch_size or 1), device)
+        batch = full_batch(setup, device)
         results = []
         for _ in range(2):
             with trial(model, device, config.precision):
@@ -324,8 +324,7 @@ def check_simulated_model(model: nn.Module, setup: Setup, device: torch.device) 
         with trial(model, device, config.precision):
             pair = Gradients(Stack(model, 2), loss, None, "ranks", 0)
             pair.compute([batch] * 2)
-    # A GPU may sum in another order each time.
-    if not is_close(results[0], results[1], 1e-3 if device.type == "cuda" else 1e-6):
+    if not is_same_loss(results[0], results[1], device):
         raise ValueError(
             f"{title_of(config)} cannot be simulated: the same batch gave two different losses, so there is state "
             "outside the model, such as in the loss or a global variable. Move it into the model, or train on ranks."
@@ -338,8 +337,7 @@ def warn_of_lost_state(setup: Setup, model: nn.Module, device: torch.device) -> 
     """Warn if a new model with this model's `state_dict` has other outputs."""
     task = setup.task
     inputs = first_test_batch(task, device).inputs
-    with kept_random_state(device), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with kept_random_state(device), warnings.catch_warnings(action="ignore"):
         new, _ = model_of(setup.config, task, device, setup.conventions)
     try:
         new.load_state_dict(model.state_dict())

@@ -15,15 +15,15 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.datasets import augmented
 from hvd_gossip.torch.sync_batch_norm import local_statistics
 from hvd_gossip.train.backends.computation import autocast
-from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.evaluation import read_batch, test_batches
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.totals import LoadedBatch
+from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.batches import on_device, tensors_of
 from hvd_gossip.utils.model_state import preserved
 from hvd_gossip.utils.seeding import seeded
 
-__all__ = ["Observer", "first_test_batch", "training_batch", "trial"]
+__all__ = ["Observer", "first_test_batch", "full_batch", "training_batch", "trial"]
 
 ABOUT_SHAPES = ("__get__", "__len__", "dim", "numel", "size")
 """Functions that get a tensor without reading its values."""
@@ -42,11 +42,15 @@ def training_batch(task: Task, size: int, device: torch.device) -> Batch:
         return on_device((augmented(inputs, task.augment, torch.Generator()), targets), device)
 
 
+def full_batch(setup: Setup, device: torch.device) -> Batch:
+    """Return a `training_batch` of the size that the run uses."""
+    return training_batch(setup.task, max(setup.task.min_batch_size, setup.config.data.batch_size or 1), device)
+
+
 @contextlib.contextmanager
 def trial(model: nn.Module, device: torch.device, precision: str | None) -> Iterator[None]:
     """Run a model inside with fixed random numbers, without leaving a trace and without waiting for other ranks."""
     with (
-        kept_random_state(device),
         seeded(0, device=device),
         local_statistics(),
         preserved(model, with_structure=True),

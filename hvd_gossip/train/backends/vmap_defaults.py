@@ -15,7 +15,7 @@ from hvd_gossip.tasks import Recipe
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.train.backends.computation import batch_loss
-from hvd_gossip.train.backends.trial_passes import training_batch, trial
+from hvd_gossip.train.backends.trial_passes import full_batch, trial
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.setup import Setup
@@ -48,8 +48,7 @@ def with_vmap_defaults(given: TrainConfig, config: TrainConfig, recipe: Recipe) 
 
 def count_fitting_replicas(model: nn.Module, setup: Setup, device: torch.device) -> int:
     """Return how many replicas a GPU has room to compute together, judging by what one forward pass saves."""
-    task = setup.task
-    batch = training_batch(task, max(task.min_batch_size, setup.config.data.batch_size or 1), device)
+    batch = full_batch(setup, device)
     saved = {}
 
     def note(tensor: Tensor) -> Tensor:
@@ -62,6 +61,6 @@ def count_fitting_replicas(model: nn.Module, setup: Setup, device: torch.device)
         trial(model, device, setup.config.precision),
         torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor),
     ):
-        batch_loss(task, model, model, *batch)
+        batch_loss(setup.task, model, model, *batch)
     room = ACTIVATION_SHARE * torch.cuda.get_device_properties(device).total_memory
     return max(1, int(room / max(1, sum(saved.values()))))

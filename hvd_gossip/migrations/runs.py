@@ -30,6 +30,7 @@ __all__ = [
     "earlier_recipe",
     "has_fallen_back",
     "is_adaptive_groups",
+    "lacks_frozen_parameters",
     "stored_options",
 ]
 
@@ -232,9 +233,16 @@ def state_after_1(state: Values) -> Values:
 def unchanged(values: Values) -> Values:
     """Format 2 lacks the names of parameters, changed attributes, and a simulation's frozen parameters.
 
-    These cannot be derived from the file, so their readers treat them as optional.
+    These cannot be derived from the file, so they stay empty.
     """
     return values
+
+
+def added_entries(replicas: Mapping[str, Any]) -> Values:
+    """Return the entries of a rank or a simulation that formats 1 to 3 may lack."""
+    if "model" in replicas:
+        return {"parameters": {}, "shapes": {}, "attributes": {}, "scaler": {}, "prefetched": []}
+    return {"deaths": None, "numbers": list(range(len(replicas["augmentation"])))}
 
 
 def state_after_3(state: Values) -> Values:
@@ -245,7 +253,7 @@ def state_after_3(state: Values) -> Values:
     current = state["current"]
     if steps := current.get("step"):
         current = {**current, "steps_taken": steps, "traffic": {**current["traffic"], "inter_node_bytes": math.nan}}
-    replicas = {"deaths": None, **state["replicas"]}
+    replicas = added_entries(state["replicas"]) | state["replicas"]
     return {"optimizer_layout": [[], [], True], "first_loss": None, **state, "replicas": replicas, "current": current}
 
 
@@ -293,6 +301,11 @@ def current_manifest(manifest: Values) -> Values:
     for migration in MIGRATIONS[manifest["format"] - 1 :]:
         manifest = migration.manifest(manifest)
     return manifest
+
+
+def lacks_frozen_parameters(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint is from the time when a simulation did not save its frozen parameters."""
+    return bool(manifest["format"] < 3)
 
 
 def current_state(state: Values, version: int) -> Values:

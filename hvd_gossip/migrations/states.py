@@ -7,6 +7,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
@@ -21,6 +22,7 @@ __all__ = [
     "upgrade_exchanges",
     "upgrade_feedback",
     "upgrade_fields",
+    "upgrade_norms",
 ]
 
 COUNTERS = {"round": "step_count"}
@@ -72,6 +74,11 @@ def upgrade_feedback(feedback: Mapping[str, Any]) -> dict[str, Any]:
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of simulated exchanges with today's keys. Those without "saved_bytes" could not compress."""
     return {"saved_bytes": 0, "_inter_node_bytes": 0, **state}
+
+
+def upgrade_norms(arrays: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Return the arrays of a file of norms with today's keys. The first files had no norms after averaging."""
+    return {"averaged": np.full_like(arrays["parameters"], math.nan), **arrays}
 
 
 def unstack_optimizers(saved: list[dict[str, Any]], n: int, dimensions: list[int]) -> list[dict[str, Any]]:

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from hvd_gossip.metrics.dispersion import MEASURES, gini
 from hvd_gossip.metrics.layers import layer_tensors
+from hvd_gossip.migrations.states import upgrade_norms
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.utils.files import write
 
@@ -210,9 +211,7 @@ def read_file(path: Path) -> Norms:
     """Return the records of one epoch."""
     try:
         with h5py.File(path) as file:
-            values = {name: file[name][()] for name in Norms._fields[1:] if name in file or name != "averaged"}
-            # Older files have no norms after averaging.
-            unknown = np.full_like(values["parameters"], math.nan)
-            return Norms(tuple(file.attrs["names"]), **({"averaged": unknown} | values))
+            arrays = upgrade_norms({name: file[name][()] for name in Norms._fields[1:] if name in file})
+            return Norms(tuple(file.attrs["names"]), *(arrays[name] for name in Norms._fields[1:]))
     except (OSError, KeyError) as error:
         raise ValueError(f"{path} is damaged: {error}") from error

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms.optimizer_state import is_averaged
-from hvd_gossip.migrations.runs import Conventions
+from hvd_gossip.migrations.runs import Conventions, lacks_frozen_parameters
 from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.computation import store_channels_last
 from hvd_gossip.train.backends.optimizer_layout import kind_of
@@ -111,8 +111,7 @@ def is_needed(config: TrainConfig) -> bool:
     if not config.init_from:
         return False
     own = run_folder.checkpoints_of(Path(config.run or ""))
-    # Before format 3, a simulation did not save its frozen parameters.
-    return not own or read_manifest(own[-1][1])["format"] < 3
+    return not own or lacks_frozen_parameters(read_manifest(own[-1][1]))
 
 
 @torch.no_grad()

@@ -400,10 +400,10 @@ class MPIBackend(Backend):
 
     def check_state(self, state_dict: dict[str, Any]) -> None:
         """Check that the run began with the tensors that the model has now, and give it its saved attributes."""
-        if "parameters" in state_dict:
+        if state_dict["parameters"]:
             check_same_tensors(state_dict["parameters"], self._parameter_shapes())
-        check_same_tensors(state_dict.get("shapes") or shapes_of(state_dict["model"]), self._new_shapes)
-        apply(decode_changes(state_dict.get("attributes", {}), self._new_model, self._device))
+        check_same_tensors(state_dict["shapes"] or shapes_of(state_dict["model"]), self._new_shapes)
+        apply(decode_changes(state_dict["attributes"], self._new_model, self._device))
         # Training may have resized buffers in place.
         for name, buffer in self.model.named_buffers():
             if (saved := state_dict["model"].get(name, buffer)).shape != buffer.shape:
@@ -418,6 +418,6 @@ class MPIBackend(Backend):
             torch.cuda.set_rng_state(state_dict["cuda_random"], self._device)
         self._shards.set_random_states([state_dict["augmentation"]])
         # With precision auto, a run may move to GPUs that need a scale.
-        if state_dict.get("scaler"):
+        if state_dict["scaler"]:
             self._scaler.load_state_dict(state_dict["scaler"])
         super().load_state_dict(state_dict)

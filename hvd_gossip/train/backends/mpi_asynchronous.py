@@ -115,7 +115,7 @@ class AsynchronousMPIBackend(MPIBackend):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue with the replicas that `state_dict` was taken of."""
         super().load_state_dict(state_dict)
-        self._shards.prefetched.extend(state_dict.get("prefetched", ()))
+        self._shards.prefetched.extend(state_dict["prefetched"])
         if self.group.rank == 0:
             self._counters.fetch_and_add(*state_dict["taken"])
         self.group.barrier()

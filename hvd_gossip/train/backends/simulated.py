@@ -263,7 +263,7 @@ class SimulatedBackend(Backend):
         return bool(self._replacements)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        numbers = state_dict.get("numbers", self._numbers)
+        numbers = state_dict["numbers"]
         if len(numbers) < self.replicas and self._setup.config.on_failure == "replace":
             state_dict = self._with_new_replicas(state_dict, numbers)
         elif len(numbers) < self.replicas:

@@ -159,7 +159,7 @@ def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes, 
 
 def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout) -> Part:
     """Return what a rank has saved."""
-    parameters = saved.get("parameters") or unnamed_parameters(saved, recorded_names(place))
+    parameters = saved["parameters"] or unnamed_parameters(saved, recorded_names(place))
     if layout.groups and parameters:
         parameters = {name: parameters[name] for group in layout.groups for name in group if name}
     return Part(
@@ -167,9 +167,9 @@ def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout)
         optimizers=[saved["optimizer"]],
         parameters=parameters,
         is_stacked=False,
-        attributes=saved.get("attributes", {}),
+        attributes=saved["attributes"],
         augmentation=[saved["augmentation"]],
-        first_shapes=saved.get("shapes", {}),
+        first_shapes=saved["shapes"],
     )
 
 

@@ -74,7 +74,7 @@ class Gradients:
         self.obstacle = recurrent and f"{recurrent!r} is recurrent"
         self.max_chunk = stack.n
         self.weights: Tensor | None = None
-        self._frozen = {name: p for name, p in stack.model.named_parameters() if name in stack.frozen}
+        self._frozen = {name: p for name, p in stack.model.named_parameters() if name not in stack.trained}
         self.compared: set[str] = set()
         self._written_buffers: dict[str, list[str]] = {}
         self._masks: dict[Hashable, list[MaskLayout]] = {}

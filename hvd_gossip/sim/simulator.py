@@ -132,7 +132,6 @@ class Simulator(Runner):
         self._graph_progress.has_own_epochs = False
         # A clock may wrap the mixer later.
         self._own_mixer: Any = self.mixer
-        self._four_bits = self.mixer if isinstance(self.mixer, FourBitMixer) else None
         self.mixer.traffic.time_on(self.buffers)
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
         shared = method.averages_state
@@ -380,7 +379,6 @@ class Simulator(Runner):
     def _use_mixer(self, mixer: Mixer) -> None:
         self.replace_mixer(mixer)
         self._own_mixer = mixer
-        self._four_bits = mixer if isinstance(mixer, FourBitMixer) else None
         mixer.traffic.time_on(self.buffers)
 
     def _mark_present(self) -> None:
@@ -402,7 +400,7 @@ class Simulator(Runner):
             "compared": sorted(self.gradients.compared),
             "feedback": self.gain_loop.state_dict() if self.gain_loop else None,
             **({"gossip": self._gossip.state_dict()} if self._gossip else {}),
-            **({"mean_gradients": self._four_bits.state_dict()} if self._four_bits else {}),
+            **({"mean_gradients": self._own_mixer.state_dict()} if isinstance(self._own_mixer, FourBitMixer) else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -426,8 +424,8 @@ class Simulator(Runner):
         self.gradients.compared = set(state.get("compared", ()))
         if self.gain_loop:
             self.gain_loop.load_state_dict(state.get("feedback") or initial_state(self.gain_loop.size))
-        if self._four_bits:
-            self._four_bits.load_state_dict(state.get("mean_gradients", {}))
+        if isinstance(self._own_mixer, FourBitMixer):
+            self._own_mixer.load_state_dict(state.get("mean_gradients", {}))
         if self._gossip:
             self._gossip.load_state_dict(state.get("gossip"))
         is_of_replicas = upgrade_counters(state)["method"] not in (*WITH_EQUAL_REPLICAS, self.algorithm.name)

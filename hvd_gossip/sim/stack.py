@@ -46,7 +46,7 @@ class Stack:
         parameters: views into `buffers` of shape `[n, *shape]`, by name.
         module_buffers: the module buffers of shape `[n, *shape]`, by name.
         changes: what else each replica has changed in the model.
-        has_lost_assignment: whether the model has assigned or resized a tensor in `call`, which does not keep that.
+        has_lost_assignment: whether the model has assigned or resized a tensor in `call_with`, which loses that.
 
     Raises:
         ValueError: n is less than 1, or the model has no trainable parameters.
@@ -71,7 +71,6 @@ class Stack:
         self.layout = Layout(list(trained.values()))
         self.buffers = self.allocate()
         self.parameters = dict(zip(trained, self.views(self.buffers), strict=True))
-        self.frozen = {name: p.detach() for name, p in model.named_parameters() if not p.requires_grad}
         self.module_buffers = {name: repeat(b, n) for name, b in model.named_buffers()}
         for name, parameter in trained.items():
             self.parameters[name].copy_(parameter.detach().expand_as(self.parameters[name]))
@@ -110,12 +109,8 @@ class Stack:
             for name, value in state.items():
                 self.module_buffers[name][rows] = value
 
-    def call(self, parameters: Mapping[str, Tensor], state: Mapping[str, Tensor], *inputs: Any) -> Any:
-        """Run the model's forward pass with the given tensors in place of its own, and return the output."""
-        return self.call_with({**parameters, **state}, *inputs)
-
     def call_with(self, given_tensors: Mapping[str, Tensor], /, *inputs: Any, **named: Any) -> Any:
-        """Do `call` with parameters and buffers in one dictionary, and with keyword arguments of any name."""
+        """Run the model's forward pass with the given tensors in place of its own, and return the output."""
         tensors = dict(given_tensors)
         shapes = [tensor.shape for tensor in tensors.values()]
         outputs = functional_call(self.model, tensors, inputs, named)

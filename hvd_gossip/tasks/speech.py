@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from hvd_gossip.models import SPEECH_MODELS
 from hvd_gossip.tasks.base import LabeledSamples, Metric, Samples, Task
+from hvd_gossip.tasks.text import cross_entropy
 
-__all__ = ["PADDING", "WINDOW_LENGTH", "Windows", "cross_entropy", "cut_windows", "frame_accuracy", "speech_task"]
+__all__ = ["PADDING", "WINDOW_LENGTH", "Windows", "cut_windows", "frame_accuracy", "speech_task"]
 
 WINDOW_LENGTH = 21
 """Frames that a model sees at once."""
 PADDING = -100
-"""The label of frames that fill the last window of an utterance; loss and metric leave them out."""
+"""The label of frames that fill the last window of an utterance; the metric and `cross_entropy` leave them out."""
 CHUNK_WINDOWS = 1024
 """Windows whose labels are counted at once; a whole set may not fit in memory."""
 
@@ -56,16 +56,6 @@ def cut_windows(features: np.ndarray, labels: np.ndarray, length: int = WINDOW_L
     return Windows(
         torch.from_numpy(inputs.reshape(-1, length, inputs.shape[1])), torch.from_numpy(targets.reshape(-1, length))
     )
-
-
-def cross_entropy(outputs: Tensor, labels: Tensor) -> Tensor:
-    """Return the mean cross entropy of all frames of a batch, in nats.
-
-    Args:
-        outputs: logits of shape [windows, frames, classes].
-        labels: int64 of shape [windows, frames]; frames with the label `PADDING` do not count.
-    """
-    return F.cross_entropy(outputs.flatten(0, 1), labels.flatten(), ignore_index=PADDING)
 
 
 def correct_frames(outputs: Tensor, labels: Tensor, frames: float) -> Tensor:

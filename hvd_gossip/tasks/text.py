@@ -112,11 +112,11 @@ def encode(words: Iterable[str], numbers: dict[str, int]) -> Iterator[int]:
 
 
 def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the mean cross entropy of all words of a batch, in nats.
+    """Return the mean cross entropy of all words or frames of a batch, in nats.
 
     Args:
         outputs: logits of shape [batch, length, vocabulary].
-        targets: int64 of shape [batch, length].
+        targets: int64 of shape [batch, length]. Those that are -100 do not count.
     """
     return F.cross_entropy(outputs.flatten(0, 1), targets.flatten())
 

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 
 from hvd_gossip.algorithms.base import uses_graph
-from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
@@ -148,7 +147,7 @@ def simulate(config: TrainConfig) -> Path:
     typed = config.algorithm
     config = setup.choose_algorithm(config, n, prefix=SIMULATED)
     if config.run is None:
-        if config.graph == AUTO and not isinstance(setup.method_of(config), Gossip):
+        if config.graph == AUTO:
             config = dataclasses.replace(config, graph=DENSE)
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))

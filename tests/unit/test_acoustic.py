@@ -17,8 +17,9 @@ from hvd_gossip.tasks.acoustic import SPEECH
 from hvd_gossip.tasks.hmm import HiddenMarkovModel, phone_model, stationary_distribution
 from hvd_gossip.tasks.kaldi_tables import read_archive
 from hvd_gossip.tasks.mapped_arrays import ArrayStore
-from hvd_gossip.tasks.speech import PADDING, cross_entropy, cut_windows, frame_accuracy
+from hvd_gossip.tasks.speech import PADDING, cut_windows, frame_accuracy
 from hvd_gossip.tasks.stored_speech import Utterance, WindowWriter
+from hvd_gossip.tasks.text import cross_entropy
 
 
 def read_utterances(folder):

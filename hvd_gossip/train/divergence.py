@@ -15,7 +15,6 @@ from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.tasks import Metric, Samples, is_user_task
 from hvd_gossip.tasks.validation import SelectedSamples
 from hvd_gossip.train.backends.base import Backend
-from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.backends.step_losses import Losses
 from hvd_gossip.train.records.entries import loss_name
 from hvd_gossip.train.setup import Setup
@@ -161,11 +160,8 @@ class DivergenceCheck:
 
     def _batch_of(self, found: Divergence, epoch: int) -> list[list[int]]:
         """Return the batch of the step, as it is where replicas have shards, for a search to begin with."""
-        config, backend = self._setup.config, self._backend
-        step = found.step - 1 - epoch * backend.steps_per_epoch
-        length = self._setup.epoch_samples
-        shard = Batches(backend.task, config.data, backend.replicas, found.rank or 0, config.seed, length=length)
-        return list(islice(shard.epoch(epoch, step), 1))
+        step = found.step - 1 - epoch * self._backend.steps_per_epoch
+        return list(islice(self._backend.shards.build(found.rank or 0).epoch(epoch, step), 1))
 
     def warn_of_epoch(self, record: dict[str, Any]) -> None:
         """Warn once of each sign that a run goes on with a wrong result. All processes call this."""

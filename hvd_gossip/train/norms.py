@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import io
 import math
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,6 +20,7 @@ from hvd_gossip.metrics.dispersion import MEASURES, gini
 from hvd_gossip.metrics.layers import layer_tensors
 from hvd_gossip.migrations.states import upgrade_norms
 from hvd_gossip.train.process_group import ProcessGroup
+from hvd_gossip.train.records.wall_time import Seconds
 from hvd_gossip.utils.files import write
 
 __all__ = ["NormRecorder", "Norms", "as_dense", "dispersion", "read", "save", "tensor_norms", "total_norm"]
@@ -57,6 +57,9 @@ class NormRecorder:
         names: of the tensors.
         measure: return the norms of parameters and gradients of this process's replicas, float32 `[2, replicas, k]`.
         interval: steps from one record to the next; 0 for the ends of epochs alone.
+
+    Attributes:
+        seconds: the time that recording and gathering have taken.
     """
 
     def __init__(self, names: Sequence[str], measure: Callable[[], Tensor], interval: int) -> None:
@@ -64,7 +67,7 @@ class NormRecorder:
         self._measure, self._interval = measure, interval
         self._steps: list[int] = []
         self._records: list[Tensor] = []
-        self._seconds = 0.0
+        self.seconds = Seconds()
 
     def observe(self, step: int, is_last: bool) -> None:
         """Record the norms after the local update of a step, counted from 1, if it is one of those recorded.
@@ -78,10 +81,9 @@ class NormRecorder:
         if self._steps[-1:] == [step]:
             # An asynchronous run that was stopped in its evaluation ends the epoch a second time.
             return
-        start = time.perf_counter()
-        self._records.append(self._measure())
+        with self.seconds:
+            self._records.append(self._measure())
         self._steps.append(step)
-        self._seconds += time.perf_counter() - start
 
     def keep(self, rows: Sequence[int]) -> None:
         """Forget what was recorded of other replicas of this process."""
@@ -100,24 +102,18 @@ class NormRecorder:
 
         It is called when the last average of an epoch has ended.
         """
-        start = time.perf_counter()
-        records = torch.stack(self._records)
-        averaged = torch.full_like(records[:, :1], math.nan)
-        averaged[-1, 0] = self._measure()[0]
-        parts = group.gather(torch.cat([records, averaged], dim=1).numpy())
+        with self.seconds:
+            records = torch.stack(self._records)
+            averaged = torch.full_like(records[:, :1], math.nan)
+            averaged[-1, 0] = self._measure()[0]
+            parts = group.gather(torch.cat([records, averaged], dim=1).numpy())
         steps, self._steps, self._records = np.array(self._steps), [], []
-        self._seconds += time.perf_counter() - start
         if parts is None:
             return None
         # Where ranks have died at the end of an epoch, others may have recorded it twice.
         count = min(map(len, parts))
         steps, norms = steps[-count:], np.concatenate([part[-count:] for part in parts], axis=2)
         return Norms(self.names, np.full(len(steps), epoch), steps, *(norms[:, kind] for kind in range(3)))
-
-    def reset_seconds(self) -> float:
-        """Return the seconds that recording and gathering took since the last call."""
-        seconds, self._seconds = self._seconds, 0.0
-        return seconds
 
 
 def tensor_norms(tensors: Sequence[Tensor | None]) -> Tensor:

@@ -212,7 +212,7 @@ class Trainer:
         saves, stops = self.group.allreduce_sum([is_due, self._interruptions.wants_to_stop()], "end the epoch")
         if saves or stops:
             checkpoints.write(Position(state.epoch), self._saved_state())
-        record |= time_entries(self.group, time.perf_counter() - begin, evaluation, checkpoints.reset_seconds())
+        record |= time_entries(self.group, time.perf_counter() - begin, evaluation, checkpoints.waiting.reset())
         # A checkpoint counts only after its record, without which it could not be resumed.
         self._recorder.take_over(state.epoch - 1)
         self._recorder.epoch(record)
@@ -263,8 +263,8 @@ class Trainer:
         """Note the time and the traffic of the epoch so far."""
         self.state.current.seconds = self._now() - begin
         self.state.current.traffic = self.backend.stepper.traffic.since(before)
-        self.state.current.data_seconds += self.backend.reset_data_seconds()
-        self.state.current.norms_seconds += self.backend.norms.reset_seconds()
+        self.state.current.data_seconds += self.backend.shards.waiting.reset()
+        self.state.current.norms_seconds += self.backend.norms.seconds.reset()
 
     def _wants_checkpoint(self) -> bool:
         """Return whether this process asks for a checkpoint by the clock, in the vote that also looks for signals."""
@@ -297,7 +297,7 @@ class Trainer:
             record = record | backend.stepper.feedback.summary() | record
         if recorded := backend.norms.gather(self.group, epoch + 1):
             norms.save(self.folder / "norms", recorded)
-        norms_seconds = current.norms_seconds + backend.norms.reset_seconds()
+        norms_seconds = current.norms_seconds + backend.norms.seconds.reset()
         record |= {"norms_seconds_per_step": norms_seconds / max(1, current.steps_taken), **norms.dispersion(recorded)}
         return record | self._choose_graph(record) | backend.details()
 
@@ -339,7 +339,7 @@ class Trainer:
         if not link.folder():
             self._recorder.say(
                 f"stopped by a signal after {position.describe(self.epochs)}, saved in "
-                f"{self._checkpoints.reset_seconds():.1f} s. Run the same command again to resume.",
+                f"{self._checkpoints.waiting.reset():.1f} s. Run the same command again to resume.",
                 always=True,
             )
         is_interrupted = any(self.group.allgather(self._interruptions.is_interrupted))
@@ -360,7 +360,7 @@ class Trainer:
         self._checkpoints.finish()
         record = {"epoch": epoch + 1, "step": epoch * self.steps + current.step, "lr": current.lr}
         record |= empty_entries(self.task.metric) | self._costs(self.backend.epoch_samples * current.step // self.steps)
-        record |= time_entries(self.group, current.seconds, 0.0, self._checkpoints.reset_seconds())
+        record |= time_entries(self.group, current.seconds, 0.0, self._checkpoints.waiting.reset())
         if self._recorder.log:
             self._recorder.log.write({**record, "diverged": found.entry()})
         self._recorder.close()

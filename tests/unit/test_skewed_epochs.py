@@ -45,7 +45,7 @@ def test_every_replica_takes_a_full_batch_in_the_steps_of_equal_shards(tmp_path,
     config = TrainConfig(n=16, seed=seed, graph="ring", data=data, run=str(tmp_path))
     backend = SimulatedBackend(setup.build(config, 16))
     assert backend.steps_per_epoch == 12 and backend.epoch_samples == 12 * 8 * 16
-    for batches in backend._shards.batches:
+    for batches in backend.shards.batches:
         taken = batches.indices(0) + batches.indices(1)
         assert list(map(len, taken)) == [8] * 24
         # A shard is repeated only after all of its samples have been used.

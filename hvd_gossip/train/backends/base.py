@@ -75,6 +75,7 @@ class Backend(ABC):
         task: with the defaults that depend on the model.
         computation: its precision, memory format and compilation.
         loader: reads all batches of this process.
+        shards: the training batches of its replicas.
         omitted: the parameters that are frozen because the task's optimizer leaves them out.
         epoch_samples: the number of samples in an epoch of all replicas.
         steps_per_epoch: until the last replica has used its shard.
@@ -119,10 +120,10 @@ class Backend(ABC):
         self.omitted: list[str] = group.run_collectively(self._try_own_recipe)
         self.computation: Computation = group.run_collectively(self._build_computation)
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
-        self._shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
-        self._evaluator = Evaluator(self._setup, self.loader, self._shards, self.computation, device)
+        self.shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
+        self._evaluator = Evaluator(self._setup, self.loader, self.shards, self.computation, device)
         self._label_weights = LabelWeights(self._setup, group)
-        self._epoch_replicas = self._shards.size
+        self._epoch_replicas = self.shards.size
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
         self._epoch = 0
         self._losses = StepLosses()
@@ -162,10 +163,6 @@ class Backend(ABC):
         if workers and is_user_task(config.task):
             check_workers(loader, self.task, config.task)
         return loader
-
-    def reset_data_seconds(self) -> float:
-        """Return how long training has waited for data since the last call."""
-        return self._shards.reset_seconds()
 
     @abstractmethod
     def load_batches(self) -> bool:
@@ -252,14 +249,14 @@ class Backend(ABC):
 
     def _count_steps(self) -> int:
         """Return the steps of an epoch; a replica that is through with a shorter shard goes on averaging."""
-        return max(self.group.allgather(max(self._shards.lengths)))
+        return max(self.group.allgather(max(self.shards.lengths)))
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start the replicas' passes over their shards, or go on after so many steps of them."""
         self.model.train()
         while self._epoch_replicas != self.replicas:
             self._epoch_replicas = self.replicas
-            self._shards.divide(self.replicas, self._own)
+            self.shards.divide(self.replicas, self._own)
             self._epoch_steps = self._count_steps()
         self._epoch = epoch
         self._start_shards(epoch, step)
@@ -267,14 +264,14 @@ class Backend(ABC):
             self._losses = StepLosses()
 
     def _start_shards(self, epoch: int, step: int) -> None:
-        self._shards.start(epoch, step)
+        self.shards.start(epoch, step)
 
     @property
     def position(self) -> int:
         """The steps taken so far; where fewer replicas take more steps in an epoch, each counts less."""
         if self._epoch_steps == self.steps_per_epoch:
             return self.stepper.step_count
-        return self._epoch * self.steps_per_epoch + self._shards.taken * self.steps_per_epoch // self._epoch_steps
+        return self._epoch * self.steps_per_epoch + self.shards.taken * self.steps_per_epoch // self._epoch_steps
 
     @abstractmethod
     def describe_method(self) -> str:
@@ -289,7 +286,7 @@ class Backend(ABC):
         return describe_method(method, self.optimizer, setup.config.graph if setup.has_graph else None, spans_nodes)
 
     def _observe_norms(self) -> None:
-        self.norms.observe(self.stepper.step_count + 1, is_last=self._shards.taken == self._epoch_steps)
+        self.norms.observe(self.stepper.step_count + 1, is_last=self.shards.taken == self._epoch_steps)
 
     def compare_requests(self, values: Sequence[int]) -> Sequence[int]:
         """Return the largest of the numbers that processes have given, perhaps in an earlier step."""
@@ -344,7 +341,7 @@ class Backend(ABC):
         setup = self._setup._replace(task=evaluated_on(self.task, self.task.validation))
         reader = BatchReader.of(setup, self.computation.channels_last)
         loader = Loader(reader, loader_options(0, setup.config.seed, self.group.rank))
-        return Evaluator(setup, loader, self._shards, self.computation, self._device)
+        return Evaluator(setup, loader, self.shards, self.computation, self._device)
 
     def _results_of(self, evaluator: Evaluator, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
         random_state = torch.get_rng_state()

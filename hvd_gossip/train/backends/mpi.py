@@ -165,7 +165,7 @@ class MPIBackend(Backend):
     def _seed(self) -> None:
         """Give this replica random numbers of its own, for dropout and for augmentation."""
         torch.manual_seed(seed_of(self._setup.config.seed, self.group.rank))
-        self._shards.seed(self._own)
+        self.shards.seed(self._own)
 
     def _distributed_optimizer(self, setup: Setup) -> hvd.GossipOptimizer:
         config, size = setup.config, self.group.size
@@ -193,18 +193,18 @@ class MPIBackend(Backend):
     def _take_over(self) -> None:
         """Take this replica's part of the batches that ranks have left in this epoch, if any have died."""
         recovery = self.group.recovery
-        if recovery is None or self._shards.living == self.group.size:
+        if recovery is None or self.shards.living == self.group.size:
             return
         gossip = self.optimizer.gossip
         if gossip.shares_gradients:
             # The scales must be equal, but only some ranks may have seen an overflow in the interrupted step.
             self._scaler = self._new_scaler()
         # Replicas that are behind take their missing steps alone; what is dealt begins after them.
-        taken = self._shards.taken + max(0, gossip.rejoin_step - gossip.step_count)
+        taken = self.shards.taken + max(0, gossip.rejoin_step - gossip.step_count)
         # One loss after the other: other ranks may have been here between two of them.
         for loss, missing in zip(recovery.losses, recovery.missing, strict=True):
-            if loss.left < self._shards.living:
-                self._epoch_steps += self._shards.lose(missing, taken)
+            if loss.left < self.shards.living:
+                self._epoch_steps += self.shards.lose(missing, taken)
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start this replica's pass over its shard, or go on after so many steps of it."""
@@ -234,14 +234,14 @@ class MPIBackend(Backend):
     def load_batches(self) -> bool:
         """Load the next batch, if this replica has one left; return whether there is a step to take."""
         self._take_over()
-        if self._shards.taken >= self._epoch_steps:
+        if self.shards.taken >= self._epoch_steps:
             return False
         self.optimizer.zero_grad()
         self._batch = self._next_batch()
         return True
 
     def _next_batch(self) -> Batch | None:
-        [batch] = self._shards.load()
+        [batch] = self.shards.load()
         return batch
 
     def probe(self, rate: float) -> Probe:
@@ -267,7 +267,7 @@ class MPIBackend(Backend):
         if self._number in self._failures.get(self.optimizer.gossip.step_count, ()):
             os.kill(os.getpid(), signal.SIGKILL)
         self._unclipped_norm = None
-        count = self._shards.counts[0]
+        count = self.shards.counts[0]
         [weight] = self._label_weights([count])
         self._weight = self._share * (weight or 1.0)
         if self._batch is not None and self._accumulates:
@@ -356,9 +356,9 @@ class MPIBackend(Backend):
         # The shard of a rank that dies meanwhile would be missing from BatchNorm's statistics.
         while size != ranks.size:
             size = ranks.size
-            self._shards.divide_among(ranks.size, ranks.rank)
+            self.shards.divide_among(ranks.size, ranks.rank)
             with check.sharing_errors():
-                inputs = check.over(next(self._shards.all_inputs(epoch)))
+                inputs = check.over(next(self.shards.all_inputs(epoch)))
                 # Of a tuple, `merge` takes the first item.
                 hvd.merge(self.model, zip(self._evaluator.seeded(inputs, ranks.rank, epoch)))
         # The score has to be that of the saved model, which has the counters of rank 0.
@@ -393,7 +393,7 @@ class MPIBackend(Backend):
             "optimizer": self.optimizer.state_dict(),
             "random": torch.get_rng_state(),
             "cuda_random": torch.cuda.get_rng_state(self._device) if on_cuda else None,
-            "augmentation": self._shards.random_states()[0],
+            "augmentation": self.shards.random_states()[0],
             "scaler": self._scaler.state_dict(),
             **super().state_dict(),
         }
@@ -416,7 +416,7 @@ class MPIBackend(Backend):
         torch.set_rng_state(state_dict["random"])
         if state_dict["cuda_random"] is not None and self._device.type == "cuda":
             torch.cuda.set_rng_state(state_dict["cuda_random"], self._device)
-        self._shards.set_random_states([state_dict["augmentation"]])
+        self.shards.set_random_states([state_dict["augmentation"]])
         # With precision auto, a run may move to GPUs that need a scale.
         if state_dict["scaler"]:
             self._scaler.load_state_dict(state_dict["scaler"])

@@ -71,7 +71,7 @@ class AsynchronousMPIBackend(MPIBackend):
     @property
     def position(self) -> int:
         """The steps taken so far by this replica, or by all on average."""
-        in_epoch = max(0, self._taken // self._replicas - len(self._shards.prefetched))
+        in_epoch = max(0, self._taken // self._replicas - len(self.shards.prefetched))
         return self._epoch * self.steps_per_epoch + in_epoch if self._is_global else super().position
 
     def load_batches(self) -> bool:
@@ -110,12 +110,12 @@ class AsynchronousMPIBackend(MPIBackend):
     def state_dict(self) -> dict[str, Any]:
         """Return model, optimizer, random numbers, and how much of the epoch is taken."""
         taken = [self._epoch, int(self._counters.values()[self._epoch])]
-        return {**super().state_dict(), "taken": taken, "prefetched": list(self._shards.prefetched)}
+        return {**super().state_dict(), "taken": taken, "prefetched": list(self.shards.prefetched)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue with the replicas that `state_dict` was taken of."""
         super().load_state_dict(state_dict)
-        self._shards.prefetched.extend(state_dict["prefetched"])
+        self.shards.prefetched.extend(state_dict["prefetched"])
         if self.group.rank == 0:
             self._counters.fetch_and_add(*state_dict["taken"])
         self.group.barrier()

@@ -41,14 +41,14 @@ class BalancedMPIBackend(MPIBackend):
         self._batches = iter(self._balanced)
 
     def _start_shards(self, epoch: int, step: int) -> None:
-        self._shards.taken = step
+        self.shards.taken = step
 
     def _next_batch(self) -> Batch | None:
-        with self._shards.waiting():
+        with self.shards.waiting:
             batch = raise_if_error(next(self._batches))
-            self._shards.taken += 1
+            self.shards.taken += 1
             self._share = self._balanced.weight
-            return self._shards.prepare(batch, 0, self._epoch, self._shards.taken)
+            return self.shards.prepare(batch, 0, self._epoch, self.shards.taken)
 
     def details(self) -> dict[str, object]:
         """Also return the batch size of each rank at the end of the epoch."""

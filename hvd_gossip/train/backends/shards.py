@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
 from itertools import chain, cycle, islice, repeat, takewhile, zip_longest
 from typing import Any
@@ -18,6 +16,7 @@ from hvd_gossip.train.backends.accumulation import MicroBatches
 from hvd_gossip.train.backends.label_weights import Count
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.sampling import Batches, DirichletSampler
+from hvd_gossip.train.records.wall_time import Seconds
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.batches import map_tensors
@@ -48,6 +47,7 @@ class Shards:
         generators: the random numbers of each replica's augmentation, unless the recipe seeds each batch.
         prefetched: the batches that this process has taken from a shared order, but has not used yet.
         counts: the labels of each replica's newest batch.
+        waiting: the time for which training has waited for data.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Shards:
         self._is_exact = setup.algorithm.asynchronous
         self._augment = None if setup.task.recipe.seed_batches else setup.task.augment
         self._seeds = setup.seeds
-        self._seconds = 0.0
+        self.waiting = Seconds()
         self.prefetched: deque[list[int]] = deque()
         self.counts: dict[int, Count] = {}
         self.taken = 0
@@ -117,7 +117,7 @@ class Shards:
 
     def _restart_loader(self) -> None:
         """Ask for the rest of the epoch, step by step and replica by replica."""
-        with self.waiting():
+        with self.waiting:
             if self._take:
                 order: Iterable[list[int]] = chain(list(self.prefetched), self._take_shared())
             else:
@@ -141,7 +141,7 @@ class Shards:
         """Return the next batch of each replica, or None for one that has none left."""
         self.taken += 1
         self.counts = {}
-        with self.waiting():
+        with self.waiting:
             return [
                 self.prepare(self._next(batches), row, self._epoch, self.taken) for row, batches in enumerate(self._own)
             ]
@@ -180,19 +180,6 @@ class Shards:
             with self._seeds.use(Purpose.AUGMENTATION, *position):
                 inputs = augmented(inputs, self._augment, generator)
         return map_tensors(self._uploads.copy, inputs)
-
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count the time inside as waiting for training data."""
-        begin = time.perf_counter()
-        yield
-        self._seconds += time.perf_counter() - begin
-
-    def reset_seconds(self) -> float:
-        """Return how long training has waited for data since the last call."""
-        seconds = self._seconds
-        self._seconds = 0.0
-        return seconds
 
     @property
     def living(self) -> int:

@@ -64,7 +64,7 @@ class SimulatedBackend(Backend):
         assert n is not None
         super().__init__(setup, SingleProcess(), devices.choose(config.device, 0, 1), n, usable_cores())
         self.device_text, self._numbers = devices.describe(self._device, 1), list(range(n))
-        is_uneven = min(self._shards.lengths) < self.steps_per_epoch
+        is_uneven = min(self.shards.lengths) < self.steps_per_epoch
         obstacle = check_simulated_model(self.model, self._setup, self._device)
         state = initial_model.load(self.model, config, self.task)
         # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
@@ -121,15 +121,15 @@ class SimulatedBackend(Backend):
         self.sim.stack.train()
         super().start_epoch(epoch, step)
         if self._saved_deaths:
-            self._shards.resume_dealt(epoch, step, self._saved_deaths["shards"])
+            self.shards.resume_dealt(epoch, step, self._saved_deaths["shards"])
             self._died = self._saved_deaths["entries"]
-            self._epoch_replicas = self._shards.size
-            self._epoch_steps = max(self._shards.lengths)
+            self._epoch_replicas = self.shards.size
+            self._epoch_steps = max(self.shards.lengths)
             self._saved_deaths = None
 
     def load_batches(self) -> bool:
         """Load the next batch of each replica that has one left."""
-        self._loaded = self._shards.load()
+        self._loaded = self.shards.load()
         return any(batch is not None for batch in self._loaded)
 
     def _lose(self, dead: list[int]) -> None:
@@ -150,8 +150,8 @@ class SimulatedBackend(Backend):
             self.sim.mixer = alone
             self._step_with(self.sim.step)
             self.sim.mixer = mixer
-        self._shards.lose(dead, self._shards.taken)
-        self._epoch_steps = max(self._shards.lengths)
+        self.shards.lose(dead, self.shards.taken)
+        self._epoch_steps = max(self.shards.lengths)
         self._losses = StepLosses(self._losses.of_replicas(rows))
         self.norms.keep(rows)
         self._died.append({"ranks": [self._numbers[row] for row in dead], "left": len(rows), "seconds": 0.0})
@@ -165,7 +165,7 @@ class SimulatedBackend(Backend):
         graph = resized(self._setup.schedule, list(groups), check=self._setup.algorithm.prepare)
         compression = COMPRESSION_DTYPES.get(config.compression)
         self.sim.keep(rows, build_mixer(self._setup.algorithm, graph, compression, list(groups.values())))
-        self._shards.generators = [self._shards.generators[row] for row in rows]
+        self.shards.generators = [self.shards.generators[row] for row in rows]
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batches."""
@@ -188,7 +188,7 @@ class SimulatedBackend(Backend):
 
     def _step_with(self, compute: Callable[[list[Batch | None]], Tensor]) -> None:
         """Compute the loaded batches with their weights, and record the losses."""
-        counts = list(self._shards.counts.values())
+        counts = list(self.shards.counts.values())
         weights = self._label_weights(counts)
         if any(weight != 1 for weight, count in zip(weights, counts, strict=True) if count.samples):
             self.sim.gradients.weights = torch.tensor(weights, dtype=torch.float64, device=self._device)
@@ -207,7 +207,7 @@ class SimulatedBackend(Backend):
 
     def losses(self) -> list[Losses]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
-        return [self._losses.of_replicas(i, length) for i, length in enumerate(self._shards.lengths)]
+        return [self._losses.of_replicas(i, length) for i, length in enumerate(self.shards.lengths)]
 
     def _consensus_distance(self) -> float:
         return self.sim.stack.consensus_distance()
@@ -238,12 +238,12 @@ class SimulatedBackend(Backend):
         clock = self._clock and self._clock.state_dict()
         return {
             "simulator": self.sim.state_dict(),
-            "augmentation": self._shards.random_states(),
+            "augmentation": self.shards.random_states(),
             "clock": clock,
             **super().state_dict(),
             "numbers": self._numbers,
             # The record of an epoch takes the entries, so these are deaths in the epoch that is under way.
-            "deaths": {"entries": self._died, "shards": self._shards.dealt_state()} if self._died else None,
+            "deaths": {"entries": self._died, "shards": self.shards.dealt_state()} if self._died else None,
         }
 
     def _with_new_replicas(self, state_dict: dict[str, Any], numbers: list[int]) -> dict[str, Any]:
@@ -251,7 +251,7 @@ class SimulatedBackend(Backend):
         dead = sorted(set(self._numbers).difference(numbers))
         self._replacements = [{"ranks": dead, "size": self.replicas, "seconds": 0.0}]
         self._failures = remaining_failures(self._failures, state_dict["simulator"]["step_count"])
-        augmentation = self._shards.random_states()[len(numbers) :]
+        augmentation = self.shards.random_states()[len(numbers) :]
         return {
             **state_dict,
             "simulator": add_replicas(state_dict["simulator"], numbers, self.replicas),
@@ -270,7 +270,7 @@ class SimulatedBackend(Backend):
             self._keep(numbers)
             self._saved_deaths = state_dict["deaths"]
         self.sim.load_state_dict(state_dict["simulator"])
-        self._shards.set_random_states(state_dict["augmentation"])
+        self.shards.set_random_states(state_dict["augmentation"])
         if self._clock:
             self._clock.load_state_dict(state_dict["clock"])
         super().load_state_dict(state_dict)

@@ -72,18 +72,18 @@ class AsynchronousSimulation(SimulatedBackend):
 
     def _orders(self) -> list[Batches]:
         """Return the batches of each replica, or those that all share."""
-        return [self._shards.build(0, is_shared=True)] if self._is_dynamic else self._shards.batches
+        return [self.shards.build(0, is_shared=True)] if self._is_dynamic else self.shards.batches
 
     def _count_steps(self) -> int:
         return -(-sum(map(len, self._orders())) // self.replicas)
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""
-        with self._shards.waiting():
+        with self.shards.waiting:
             passes = self._passes[replica % len(self._passes)]
             batch = passes.next()
-            prepared = self._shards.prepare(batch, replica, passes.epoch, passes.position)
-        count = self._shards.counts[replica]
+            prepared = self.shards.prepare(batch, replica, passes.epoch, passes.position)
+        count = self.shards.counts[replica]
         [weight] = self._label_weights([count])
         self._begin(replica, count.density, weight)
         return prepared
@@ -128,7 +128,7 @@ class AsynchronousSimulation(SimulatedBackend):
         """Return replicas, events to come, and the place of each replica in its data."""
         return {
             "events": self._events.state_dict(),
-            "augmentation": self._shards.random_states(),
+            "augmentation": self.shards.random_states(),
             "passes": [(passes.epoch, passes.position) for passes in self._passes],
             "losses": [losses.state_dict() for losses in self._epoch_losses],
             "begun": [begun[-1] if begun else None for begun in self._begun],
@@ -137,7 +137,7 @@ class AsynchronousSimulation(SimulatedBackend):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._events.load_state_dict(state_dict["events"])
-        self._shards.set_random_states(state_dict["augmentation"])
+        self.shards.set_random_states(state_dict["augmentation"])
         for passes, (epoch, position) in zip(self._passes, state_dict["passes"], strict=True):
             passes.set(epoch, position)
         self._epoch_losses = [StepLosses.from_state(losses, self._device) for losses in state_dict["losses"]]

@@ -25,6 +25,7 @@ from hvd_gossip.membership import link
 from hvd_gossip.migrations.runs import PARSER_TYPES, continued_options, current_manifest, current_state
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.process_group import ProcessGroup, from_first
+from hvd_gossip.train.records.wall_time import Seconds
 from hvd_gossip.utils.files import digest, replace, write
 from hvd_gossip.utils.terminal import shell_path
 
@@ -190,6 +191,9 @@ class Checkpoints:
         identity: what must be the same when resuming: dotted configuration names and values.
         size: the number of processes that the job began with, if some may have died since.
         kept: so many newest checkpoints stay once another one is complete, and at least one.
+
+    Attributes:
+        waiting: the time for which training has waited for checkpoints.
     """
 
     def __init__(
@@ -199,7 +203,7 @@ class Checkpoints:
         self.group, self.folder, self.identity = group, folder, dict(identity)
         self._writer = ThreadPoolExecutor(1, "checkpoint")
         self._pending: tuple[Position, Future[str], int] | None = None
-        self._seconds = 0.0
+        self.waiting = Seconds()
         self._last_save = time.monotonic()
         self._last_turn = self._last_save
 
@@ -230,10 +234,9 @@ class Checkpoints:
     def write(self, position: Position, state: Mapping[str, Any]) -> None:
         """Do `start`, and wait until this process has written its file. `finish` reports any error."""
         self.start(position, state, copy=False)
-        begin = time.perf_counter()
         if self._pending:
-            wait([self._pending[1]])
-        self._seconds += time.perf_counter() - begin
+            with self.waiting:
+                wait([self._pending[1]])
 
     def start(self, position: Position, state: Mapping[str, Any], copy: bool = True) -> None:
         """Write a state in the background; the checkpoint counts once `finish` has been called.
@@ -244,13 +247,13 @@ class Checkpoints:
             copy: whether training goes on, and changes the state, before it is written.
         """
         self.finish()
-        begin, place = time.perf_counter(), self.folder / position.folder
-        if not self.group.bcast(self.group.rank == 0 and (place / MANIFEST).exists(), root=0):
-            # The number of this process may change while the thread writes.
-            path = file_of(place, self.group.rank)
-            written = self._writer.submit(self._write, path, copy_state(state) if copy else state)
-            self._pending = position, written, self.group.size
-        self._seconds += time.perf_counter() - begin
+        place = self.folder / position.folder
+        with self.waiting:
+            if not self.group.bcast(self.group.rank == 0 and (place / MANIFEST).exists(), root=0):
+                # The number of this process may change while the thread writes.
+                path = file_of(place, self.group.rank)
+                written = self._writer.submit(self._write, path, copy_state(state) if copy else state)
+                self._pending = position, written, self.group.size
 
     @property
     def stage(self) -> Stage:
@@ -258,11 +261,6 @@ class Checkpoints:
         if self._pending is None:
             return Stage.COMPLETE
         return Stage.WRITTEN if self._pending[1].done() else Stage.WRITING
-
-    def reset_seconds(self) -> float:
-        """Return how long training has waited for checkpoints since the last call."""
-        seconds, self._seconds = self._seconds, 0.0
-        return seconds
 
     def _write(self, path: Path, state: Mapping[str, Any]) -> str:
         """Write this process's file, and return its digest."""
@@ -280,15 +278,14 @@ class Checkpoints:
         """
         if self._pending is None:
             return
-        begin = time.perf_counter()
         (position, future, size), self._pending = self._pending, None
-        digests = self.group.gather(self.group.run_collectively(future.result), root=0)
-        if self.group.size == size:
-            self.group.run_collectively(lambda: self._complete(position, digests) if digests else None)
-            link.count_commit()
-            self._last_save = time.monotonic()
-        # Otherwise ranks have died, and their files are missing: the next checkpoint is that of the others.
-        self._seconds += time.perf_counter() - begin
+        with self.waiting:
+            digests = self.group.gather(self.group.run_collectively(future.result), root=0)
+            if self.group.size == size:
+                self.group.run_collectively(lambda: self._complete(position, digests) if digests else None)
+                link.count_commit()
+                self._last_save = time.monotonic()
+            # Otherwise ranks have died, and their files are missing: the next checkpoint is that of the others.
 
     def _complete(self, position: Position, digests: list[str]) -> None:
         """Write the manifest, and remove older checkpoints and what interrupted jobs have left of some."""

@@ -2,19 +2,39 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from typing import Any
 
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import ProcessGroup
 
-__all__ = ["TimeHints", "describe_time", "time_entries"]
+__all__ = ["Seconds", "TimeHints", "describe_time", "time_entries"]
 
 PARTS = {"data_seconds": "data loading", "evaluation_seconds": "evaluation", "checkpoint_seconds": "checkpointing"}
 SHOWN_SHARE = 0.02
 HINTED_SHARE = 1 / 3
 HINTED_SECONDS = 3.0
 """A part that has taken less in the whole run is not worth a hint."""
+
+
+class Seconds:
+    """Adds up the time that is spent inside its `with` blocks."""
+
+    def __init__(self) -> None:
+        self._total = 0.0
+
+    def __enter__(self) -> None:
+        self._begin = time.perf_counter()
+
+    def __exit__(self, *exception: object) -> None:
+        self._total += time.perf_counter() - self._begin
+
+    def reset(self) -> float:
+        """Return the seconds since the last call."""
+        total = self._total
+        self._total = 0.0
+        return total
 
 
 def time_entries(group: ProcessGroup, wall: float, evaluation: float, saving: float) -> dict[str, float]:

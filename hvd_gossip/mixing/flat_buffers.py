@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.layout import Layout, Slot, alias, kind_of
+from hvd_gossip.mixing.layout import Layout, Slot, alias
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import count_tensors
 
@@ -66,16 +66,19 @@ class FlatParameters(Claim):
 
     Attributes:
         buffers: one contiguous vector for each dtype and device; gaps between parameters start as zeros.
+        layout: where each parameter lies in them.
     """
 
     def __init__(self, parameters: Sequence[Tensor], keeps_aliases: bool = False) -> None:
         super().__init__(parameters)
-        self.parameters, self._keeps_aliases = list(parameters), keeps_aliases
-        self._layout, self._ids = Layout(self.parameters), list(map(id, self.parameters))
-        self._users = Counter(self._layout.slots)
+        self.parameters = list(parameters)
+        self.layout = Layout(self.parameters)
+        self._keeps_aliases = keeps_aliases
+        self._ids = list(map(id, self.parameters))
+        self._users = Counter(self.layout.slots)
         self._outside: list[int] = []
         self._borrowed: list[tuple[Tensor, Tensor]] = []
-        self.buffers = self._layout.allocate()
+        self.buffers = self.layout.allocate()
         self.move_to(self.buffers)
 
     @property
@@ -87,9 +90,8 @@ class FlatParameters(Claim):
         """Let the buffers, which stay the same objects, and the parameters lie in these vectors of zeros."""
         for buffer, vector in zip(self.buffers, vectors, strict=True):
             buffer.data = vector
-        self._views = [slot.view(self.buffers) for slot in self._layout.slots]
+        self._views = [slot.view(self.buffers) for slot in self.layout.slots]
         self._addresses = list(map(Tensor.data_ptr, self._views))
-        self._kinds = list(map(kind_of, self._views))
         self._storages: dict[Slot, torch.UntypedStorage] = {}
         self._move_in(self._find_outside())
 
@@ -101,11 +103,11 @@ class FlatParameters(Claim):
 
     def _find_fitting(self, indices: list[int]) -> list[int]:
         """Return those of some parameters that still have the shape, the dtype and the device of their slots."""
-        return [index for index in indices if kind_of(self.parameters[index]) == self._kinds[index]]
+        return [index for index in indices if self.layout.fits(index, self.parameters[index])]
 
     def _is_taken(self, index: int) -> bool:
         """Return whether a script still has the slot of a parameter that is outside, as after `old = p.data`."""
-        storage = self._storages.get(self._layout.slots[index])
+        storage = self._storages.get(self.layout.slots[index])
         return storage is not None and count_tensors(storage) > 0
 
     @torch.inference_mode(False)
@@ -117,7 +119,7 @@ class FlatParameters(Claim):
             moving = [index for index, is_free in free if is_free and self._may_move(index)]
         made: dict[Slot, Tensor] = {}
         for index in moving:
-            if (slot := self._layout.slots[index]) not in made:
+            if (slot := self.layout.slots[index]) not in made:
                 # A view would have the storage of the whole buffer, and savers take such tensors for tied ones.
                 buffer = self.buffers[slot.buffer]
                 first = int(buffer.storage_offset())
@@ -177,32 +179,19 @@ class FlatParameters(Claim):
     def fill_gaps(self, vectors: Sequence[Tensor]) -> None:
         """Copy what lies between the parameters; a compressor of low rank puts values there, and reads them again."""
         filled = [vector.clone() for vector in vectors]
-        for slot, view in zip(self._layout.slots, self._views, strict=True):
+        for slot, view in zip(self.layout.slots, self._views, strict=True):
             slot.view(filled).copy_(view)
         self._copy(self.buffers, filled)
-
-    def gaps(self) -> list[Tensor]:
-        """Return the positions in each buffer that belong to no parameter."""
-        return self._layout.gaps
 
     def slots_of(self, tensors: Iterable[Tensor]) -> list[Slot]:
         """Return the slots of the parameters that have the memory of these tensors."""
         places = {(tensor.data_ptr(), tensor.numel()) for tensor in tensors if tensor.layout == torch.strided}
-        pairs = zip(self.parameters, self._layout.slots, strict=True)
+        pairs = zip(self.parameters, self.layout.slots, strict=True)
         return [slot for parameter, slot in pairs if (parameter.data_ptr(), parameter.numel()) in places]
 
     def build_gradients(self) -> FlatGradients:
         """Return buffers for the gradients, with the order of values that these have."""
         return FlatGradients(self.parameters, self._views)
-
-    def end_of(self, index: int) -> tuple[int, int]:
-        """Return the buffer of a parameter, and the index behind its last value there."""
-        slot = self._layout.slots[index]
-        return slot.buffer, slot.end
-
-    def spread(self, values: Sequence[float]) -> list[float | Tensor]:
-        """Return for each buffer the value of its parameters: one number where it is the same, else a vector [d]."""
-        return self._layout.spread(values)
 
     def is_intact(self, parameters: Sequence[Tensor]) -> bool:
         """Return whether exactly these parameters lie in the buffers."""
@@ -230,7 +219,7 @@ class FlatGradients:
 
     def __init__(self, parameters: Sequence[Tensor], like: Sequence[Tensor] = ()) -> None:
         self.parameters = list(parameters)
-        self._layout = Layout([torch.empty_like(p) for p in like or self.parameters], shared=False, extra=2)
+        self._layout = Layout(like or self.parameters, shared=False, extra=2)
         self.buffers = self._layout.allocate()
         self._views = [slot.view(self.buffers) for slot in self._layout.slots]
         self.values = [b[:length] for b, length in zip(self.buffers, self._layout.lengths, strict=True)]

@@ -57,6 +57,12 @@ class Layout:
         shared: tensors that are one piece of memory get one slot together.
         extra: elements for each tensor that every buffer has at its end besides.
 
+    Attributes:
+        kinds: the dtype and the device of each buffer.
+        lengths: the length of each buffer, without the extra elements.
+        slots: the slot of each tensor.
+        members: the indices of the tensors in each buffer.
+
     Raises:
         ValueError: two tensors share only a part of their memory, or a tensor has no memory yet.
     """
@@ -74,7 +80,12 @@ class Layout:
                 known[key] = self._append(kinds.index((tensor.dtype, tensor.device)), tensor)
             self.slots.append(known[key])
         self.members = [[i for i, slot in enumerate(self.slots) if slot.buffer == k] for k in range(len(kinds))]
-        self.tails = [len(members) * extra for members in self.members]
+        self._tails = [len(members) * extra for members in self.members]
+        self._planned = list(map(kind_of, tensors))
+
+    def fits(self, index: int, tensor: Tensor) -> bool:
+        """Return whether a tensor has the shape, the dtype and the device that the slot with this index is for."""
+        return kind_of(tensor) == self._planned[index]
 
     def _append(self, buffer: int, tensor: Tensor) -> Slot:
         stride = torch.empty_like(tensor.detach(), device="meta").stride()
@@ -85,7 +96,7 @@ class Layout:
 
     def allocate(self) -> list[Tensor]:
         """Return new buffers, filled with zeros."""
-        sizes = zip(self.kinds, self.lengths, self.tails, strict=True)
+        sizes = zip(self.kinds, self.lengths, self._tails, strict=True)
         return [torch.zeros(length + tail, dtype=dtype, device=device) for (dtype, device), length, tail in sizes]
 
     @cached_property

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
-from hvd_gossip.mixing.layout import Slot
+from hvd_gossip.mixing.layout import Slot, kind_of
 
 __all__ = ["WideParameters", "is_narrow"]
 
@@ -25,8 +25,8 @@ def is_narrow(parameter: Tensor) -> bool:
     return parameter.dtype in (torch.bfloat16, torch.float16)
 
 
-def describe(parameters: Iterable[Tensor]) -> list[tuple[int, torch.Size, torch.dtype, torch.device]]:
-    return [(id(p), p.shape, p.dtype, p.device) for p in parameters]
+def describe(parameters: Iterable[Tensor]) -> list[tuple[int, object]]:
+    return [(id(parameter), kind_of(parameter)) for parameter in parameters]
 
 
 class WideParameters(FlatParameters):

@@ -171,7 +171,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
         assert reach.wait(60)
         return messages
 
-    end = optimizer.gossip.engine.flat.end_of(0)[1]  # of the convolution's weight
+    end = optimizer.gossip.engine.flat.layout.slots[0].end  # of the convolution's weight
     step(module, optimizer, here.rank)
     optimizer.gossip.engine.finish()
     monkeypatch.setattr(transport, "average", slow)

@@ -24,7 +24,7 @@ def end(seed, dtype):
     tensors[5] = tensors[5].contiguous(memory_format=torch.channels_last)
     tensors[6] = torch.randn(20, 25, dtype=torch.float64).T
     flat = FlatParameters([*tensors, torch.randn(5, dtype=torch.bfloat16)])
-    return flat.buffers, LowRank(flat.buffers, flat.slots_of(flat.parameters))
+    return flat.buffers, LowRank(flat.buffers, flat.layout.slots)
 
 
 def exchange(ends, wishes):

@@ -41,21 +41,19 @@ class ParameterBuffers:
 
     def is_flat(self) -> bool:
         """Return whether the buffers hold the parameters that the next step averages."""
-        if isinstance(self.flat, WideParameters) != (self._may_widen and self._has_narrow):
+        if isinstance(self.flat, WideParameters) and not self._may_widen:
             return False
         return self.flat.has_room_for(self.parameters.find_trained())
 
     def flatten(self) -> None:
         """Move the selected parameters into new buffers."""
         tensors = self.parameters.tensors
-        self._has_narrow = any(map(is_narrow, tensors))
-        if self._may_widen and self._has_narrow:
+        if self._may_widen and any(map(is_narrow, tensors)):
             self.flat = WideParameters(tensors)
         else:
             self.flat = FlatParameters(tensors, keeps_aliases=True)
         self._kinds = [(parameter.dtype, parameter.device) for parameter in tensors]
-        self._slots = self.flat.slots_of(self.flat.parameters)
-        self.places = places_of(self.parameters.positions, self._slots)
+        self.places = places_of(self.parameters.positions, self.flat.layout.slots)
 
     def gather_update(self) -> None:
         """Let the buffers hold the parameters after the optimizer's step, which may have replaced their `.data`."""
@@ -68,7 +66,7 @@ class ParameterBuffers:
     def updating_converted(self) -> Iterator[None]:
         """Add what happens to the buffers inside to the parameters that the script has converted or moved."""
         converted = []
-        for parameter, slot, kind in zip(self.parameters.tensors, self._slots, self._kinds, strict=True):
+        for parameter, slot, kind in zip(self.parameters.tensors, self.flat.layout.slots, self._kinds, strict=True):
             if parameter.shape == slot.shape and (parameter.dtype, parameter.device) != kind:
                 converted.append((parameter, slot, slot.view(self.flat.buffers).clone()))
         yield
@@ -78,7 +76,7 @@ class ParameterBuffers:
     def learning_rates(self) -> LearningRates:
         """Return the learning rate of each buffer."""
         rates = rates_by_parameter(self.parameters.optimizer)
-        return self.flat.spread([rates[id(p)] for p in self.parameters.tensors])
+        return self.flat.layout.spread([rates[id(p)] for p in self.parameters.tensors])
 
     def state_tensors(self) -> StateTensors:
         """Return the optimizer's state, which is moved into flat buffers whenever the optimizer has replaced it."""

@@ -527,7 +527,7 @@ class MixingEngine(Runner, Engine):
         return self._buffers.flat.buffers
 
     def _gaps(self) -> list[Tensor]:
-        return self._buffers.flat.gaps()
+        return self.flat.layout.gaps
 
     def learning_rates(self) -> LearningRates:
         return self._buffers.learning_rates()

@@ -166,11 +166,14 @@ class ParameterGuard:
 
     Args:
         flat: the parameters.
+
+    Attributes:
+        slots: their places in the buffers, by id.
     """
 
     def __init__(self, flat: FlatParameters) -> None:
         self._flat = flat
-        self._indices = {id(parameter): index for index, parameter in enumerate(flat.parameters)}
+        self.slots = dict(zip(map(id, flat.parameters), flat.layout.slots, strict=True))
         self._class: Any = type("Parameter", (PendingParameter,), {})
         self._are_plain = all(type(parameter) is nn.Parameter for parameter in flat.parameters)
         self._unprotected_steps = 0
@@ -201,10 +204,6 @@ class ParameterGuard:
     def protected(self, parameters: Iterable[Tensor]) -> list[Tensor]:
         """Return those of the parameters that are still protected."""
         return [parameter for parameter in parameters if type(parameter) is self._class]
-
-    def end_of(self, parameter: Tensor) -> tuple[int, int]:
-        """Return the buffer that holds a parameter, and the length up to its end."""
-        return self._flat.end_of(self._indices[id(parameter)])
 
     def release(self, parameters: Iterable[Tensor]) -> None:
         """Turn protected parameters back into plain ones."""

@@ -83,7 +83,6 @@ class PendingWork(DelegatingMixer):
         """End all averages, and let the mixer move the parameters to where they are cheapest to average."""
         self.cancel()
         self._bound = parameters
-        self._slots = parameters.slots_of(parameters.parameters)
         self._mixer.bind(parameters)
 
     def release(self) -> None:
@@ -207,8 +206,9 @@ class PendingWork(DelegatingMixer):
         if work is None or self.guard is None:
             return
         protected = self.guard.protected(parameters)
+        slots = [self.guard.slots[id(parameter)] for parameter in protected]
         with outside_transforms():
-            if not all(work.wait_until(*self.guard.end_of(parameter)) for parameter in protected):
+            if not all(work.wait_until(slot.buffer, slot.end) for slot in slots):
                 self.finish_deferred()
                 return
             self.guard.release(protected)
@@ -243,8 +243,8 @@ class PendingWork(DelegatingMixer):
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
         self._blocking_mixes = 0
         for average in filter(self.can_overlap, averages):
-            if self._is_bound(average.buffers):
-                early = EarlyAverage(self._mixer.start(average), self._slots)
+            if self._bound and self._is_bound(average.buffers):
+                early = EarlyAverage(self._mixer.start(average), self._bound.layout.slots)
             else:
                 # The script cannot write to the algorithm's own vectors, so they need no copy.
                 out = [torch.empty_like(buffer) for buffer in average.buffers]

@@ -48,7 +48,7 @@ class StateWrites:
         """Begin with a state that has just been created from the gathered parameters, or restored."""
         x = flat.buffers
         detector = self._detector
-        detector.slots = flat.slots_of(flat.parameters)
+        detector.slots = flat.layout.slots
         if self.loaded is None:
             if algorithm.keeps_parameters(state):
                 detector.remember(x)

@@ -27,6 +27,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.drift import drives_apart, stable_momentum, tried_rounds
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.compression import four_bits
+from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later, overlaps
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, real_rows, round_to, sent_dtype
@@ -185,8 +186,10 @@ class DiLoCo(OuterOptimizer):
 
 def differ(mixer: Mixer, vectors: Buffers, scales: Buffers) -> bool:
     """Return whether vectors or scales differ between replicas. Those of a simulator share their scales."""
-    sums = [real_rows(vector).view(torch.int32).sum(-1, dtype=torch.int32).cpu() for vector in (*vectors, *scales)]
-    checksum = (torch.stack(torch.broadcast_tensors(*sums)).sum(0) % CHECKSUMS).double()
+    rows = [row for vector in vectors for row in torch.atleast_2d(vector)]
+    numbers = torch.tensor([number % CHECKSUMS for number in checksums([*rows, *scales])], device="cpu")
+    own = numbers[: len(rows)].view(len(vectors), *vectors[0].shape[:-1]).sum(0)
+    checksum = ((own + numbers[len(rows) :].sum()) % CHECKSUMS).double()
     moments = torch.stack([checksum, checksum.square()], dim=-1)
     mixer.allreduce_mean([moments])
     mean, mean_square = moments.flatten()[:2].tolist()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 from torch import Tensor
@@ -132,22 +133,17 @@ class Runner(ABC):
         # The method changes the state's tensors in place, so it is easy to forget to return it.
         state.value = state.value if new_state is None else new_state
 
-    def finish_step(self, update: Callable[[], None], mixer: Mixer | None = None) -> None:
-        """Run the algorithm's `step`, which updates and averages.
-
-        Args:
-            update: applies the local optimizers' own steps.
-            mixer: replaces the runner's mixer in this step.
-        """
-        local = self._local_optimizer(self._observed(update) if self.observers else update)
-        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards)
+    def finish_step(self, update: Callable[[], None]) -> None:
+        """Run the algorithm's `step`, which updates and averages. `update` applies the local optimizers' own steps."""
+        correction = None
         if self.algorithm.corrects_momentum:
             self._correction.set_round(self._schedule(), self.algorithm.round_of(self.step_count), self.epoch)
-            local = replace(local, correction=self._correction)
-        mixer = mixer or self.algorithm_mixer
+            correction = self._correction
+        local = self._local_optimizer(partial(self._update_and_observe, update))
+        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards, correction=correction)
         if self.gain_loop:
-            self.gain_loop.begin_step(local.blocks, self._mixer_of_squares(mixer))
-        self._state.value = take_step(self.algorithm, self.buffers, local, mixer, self._state.value)
+            self.gain_loop.begin_step(local.blocks, self._mixer_of_squares)
+        self._state.value = take_step(self.algorithm, self.buffers, local, self.algorithm_mixer, self._state.value)
         if not (is_built_in(self.algorithm) or self.algorithm.capabilities.overlaps_forward):
             # Noise or a compressor can fill the gaps. Checkpoints lack them, but norms and scales would count them.
             for buffer, gaps in zip(self.buffers, self._gaps(), strict=True):
@@ -169,17 +165,15 @@ class Runner(ABC):
     def _add_shards(self, values: Tensor) -> None:  # noqa: B027
         """Sum some values in place over the ranks that hold this replica."""
 
-    def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
-        """Return the mixer for shared second moments, given that of the algorithm."""
-        return mixer
+    @property
+    def _mixer_of_squares(self) -> Mixer:
+        """The mixer for shared second moments."""
+        return self.algorithm_mixer
 
-    def _observed(self, update: Callable[[], None]) -> Callable[[], None]:
-        def observed_update() -> None:
-            update()
-            for observe in self.observers:
-                observe()
-
-        return observed_update
+    def _update_and_observe(self, update: Callable[[], None]) -> None:
+        update()
+        for observe in self.observers:
+            observe()
 
     def _use_method(self, method: Method, feedback: Feedback | None) -> None:
         """Run a method from the next step on. `feedback` is its loop, if it has one, and may have served another."""

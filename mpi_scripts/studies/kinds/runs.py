@@ -17,7 +17,6 @@ from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.balance.shares import divide
 from hvd_gossip.graphs.fitted_ada import ADA, Length, dense_start, fitted_ada
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator
 from mpi_scripts.studies.kinds.datasets import Data, seeded
@@ -67,9 +66,9 @@ class Run:
 class SharingSimulator(Simulator):
     """A simulator that updates equal replicas once and copies the result, which saves most of the time of Muon."""
 
-    def finish_step(self, update: Callable[[], None], mixer: Mixer | None = None) -> None:
+    def finish_step(self, update: Callable[[], None]) -> None:
         is_repeated = has_equal_replicas(self.algorithm) and not self.optimizers.stacked
-        super().finish_step(self.update_first if is_repeated else update, mixer)
+        super().finish_step(self.update_first if is_repeated else update)
 
     def update_first(self) -> None:
         """Update the first replica, and give its parameters to the others."""

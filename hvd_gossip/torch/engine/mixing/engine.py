@@ -539,7 +539,8 @@ class MixingEngine(Runner, Engine):
     def algorithm_mixer(self) -> Mixer:
         return self.pending if self._mixers.has_background else self.mixer
 
-    def _mixer_of_squares(self, mixer: Mixer) -> Mixer:
+    @property
+    def _mixer_of_squares(self) -> Mixer:
         # Their mean may run in the background even if the average of the parameters does not.
         return self.pending
 

@@ -114,12 +114,12 @@ class MomentumCorrection:
             feedback: the loop that has applied the gain, or None.
         """
         for index, block in enumerate(blocks):
-            trained = trained_parameters(block, feedback.trained_ids if feedback else None)
             if feedback:
-                stepping = np.isin(trained.positions, feedback.updated[index])
+                trained, stepping = feedback.updated[index]
                 gains = feedback.gains.values
                 self._updates[index] = feedback.update_of(index)
             else:
+                trained = trained_parameters(block)
                 stepping = trained.has_gradients()
                 gains = [1.0] * sum(len(group["params"]) for group in block.optimizer.param_groups)
                 if index not in self._updates:

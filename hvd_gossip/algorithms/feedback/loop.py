@@ -93,7 +93,7 @@ class Feedback:
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
         caps_gain: whether the excess loss is compared with the training loss, to cap the gain.
         loss: the sum of the magnitudes of the local replicas' losses in this step, if the runner knows it.
-        updated: the positions of the parameters that each optimizer has updated in its last step.
+        updated: for each optimizer, its parameters in this step, and which of them it updates.
     """
 
     is_delayed = False
@@ -111,13 +111,12 @@ class Feedback:
         self.trained_ids: Collection[int] | None = None
         self.is_coupled = False
         self.loss: Tensor | None = None
-        self.updated: dict[int, np.ndarray] = {}
+        self.updated: dict[int, tuple[Trained, Mask]] = {}
         self.caps_gain = False
         self._may_delay_squares = False
         self._shrinkage: Tensor | None = None
         self._updates: dict[int, LocalUpdate] = {}
         self._lists: dict[int, dict[str, TensorList]] = defaultdict(dict)
-        self._stepping: tuple[Trained, Mask] | None = None
 
     def follow(self, capabilities: Capabilities, streams: bool) -> None:
         """Serve an algorithm from the next step on. The gains of an earlier one remain valid."""
@@ -153,9 +152,14 @@ class Feedback:
     def begin_step(self, blocks: Callable[[], Iterable[Block]], mixer: Mixer) -> None:
         """Take the squares that the last step has left to this one. `mixer` averages those of this step."""
         self._mixer = mixer
-        self._lists.clear()
+        self._release_tensors()
         if self.second_moments.delayed:
             self.second_moments.take_delayed(list(blocks()), mixer, self._lists)
+
+    def _release_tensors(self) -> None:
+        """Forget what a step has read of the optimizers, whose state the script may replace or move afterwards."""
+        self._lists.clear()
+        self.updated.clear()
 
     def _find_trained(self, index: int, block: Block) -> Trained:
         """Return the parameters that an optimizer trains now, and make room for their gains."""
@@ -205,7 +209,7 @@ class Feedback:
 
     def _before_update(self, block: int, trained: Trained, skips: bool) -> None:
         stepping = trained.has_gradients() & (not skips)
-        self._stepping = (trained, stepping)
+        self.updated[block] = (trained, stepping)
         if trained and self.is_measured:
             self._begin_sample(block, trained, skips)
         if optimizer_kinds.normalizes(trained.optimizer):
@@ -239,10 +243,7 @@ class Feedback:
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
-        assert self._stepping
-        trained, stepping = self._stepping
-        self._stepping = None
-        self._lists.pop(block, None)
+        trained, stepping = self.updated[block]
         # A custom optimizer may have assigned to `data`.
         trained.parameters = trained.parameters.current()
         update = self.update_of(block)
@@ -250,7 +251,6 @@ class Feedback:
         update.apply_gain(trained)
         self.second_moments.after_update(block)
         self.measurements.after_update(block)
-        self.updated[block] = trained.positions[stepping]
 
     def end_step(self, blocks: int = 1) -> None:
         """Start the sum of the samples once so many optimizers have given theirs, and use the sums that are due."""
@@ -265,6 +265,7 @@ class Feedback:
                 self._use(measurement, estimates)
         self.loss = None
         self._shrinkage = None
+        self._release_tensors()
         self.state.step += 1
 
     @property

@@ -18,6 +18,7 @@ from hvd_gossip.mixing.kernels.tensor_lists import CACHE_SIZE, Mask, TensorList,
 __all__ = ["Block", "Trained", "trained_parameters", "whole_of", "wholes_of"]
 
 Group = Mapping[str, Any]
+NO_STATE: Mapping[str, Any] = {}
 
 
 class Block(NamedTuple):
@@ -62,9 +63,8 @@ class Trained:
 
     def whole_lengths(self) -> tuple[int, ...]:
         """Return the number of real values that each parameter has in one whole replica."""
-        numels = [whole.numel() for whole in wholes_of(self.parameters.tensors)]
-        pairs = zip(numels, self.parameters.forms.kinds, strict=True)
-        return tuple([numel * (2 if dtype.is_complex else 1) // self.rows for numel, (dtype, _) in pairs])
+        numels = np.array([whole.numel() for whole in wholes_of(self.parameters.tensors)])
+        return tuple((numels * (1 + self.parameters.forms.is_complex) // self.rows).tolist())
 
     def read(self, name: str, tensors: Sequence[Tensor | None]) -> TensorList:
         """Return tensors as a list, which is reused if they have been read under this name before."""
@@ -76,7 +76,7 @@ class Trained:
         # Looking up a tensor would call its `__hash__`, which is written in Python.
         state = self.optimizer.state
         by_id = dict(zip(map(id, state), state.values(), strict=True))
-        return [by_id.get(key, {}) for key in self.ids]
+        return [by_id.get(key, NO_STATE) for key in self.ids]
 
     def read_state(self, states: Sequence[Mapping[str, Any]], name: str) -> TensorList:
         """Return one tensor of each state, or None where it is missing."""

@@ -142,8 +142,7 @@ class RankFeedback(Feedback):
         """Leave the optimizer usable after its step has raised an error."""
         self.second_moments.after_error()
         self.update_of(0).restore_options()
-        self._stepping = None
-        self._lists.clear()
+        self._release_tensors()
         self._missing.remove()
 
 

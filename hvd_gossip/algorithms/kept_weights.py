@@ -16,6 +16,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.overwrites import tracing
 from hvd_gossip.mixing.kernels.updates import subtract
+from hvd_gossip.mixing.layout import memory_like
 from hvd_gossip.utils.tensors import norms
 
 __all__ = ["OWN_ATTRIBUTES", "STARTING_POINT", "KeptWeights", "has_custom_step", "tensors_in"]
@@ -85,12 +86,8 @@ class KeptWeights:
 
     def _remember(self, parameters: Iterable[Tensor]) -> None:
         for parameter in parameters:
-            copy = self._before.get(id(parameter))
-            kind = (parameter.shape, parameter.dtype, parameter.device)
-            if copy is None or (copy.shape, copy.dtype, copy.device) != kind:
-                with torch.inference_mode(False):
-                    copy = self._before[id(parameter)] = torch.empty_like(parameter, requires_grad=False)
-            copy.copy_(parameter)
+            key = id(parameter)
+            self._before[key] = memory_like(parameter, self._before.get(key)).copy_(parameter)
 
     @torch.no_grad()
     def follow(self, arrived: Collection[int] | None = None) -> None:

@@ -14,7 +14,7 @@ from torch.nn.parameter import UninitializedParameter
 
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Layout", "Slot", "alias", "check_tensors", "kind_of"]
+__all__ = ["Layout", "Slot", "alias", "check_tensors", "kind_of", "memory_like"]
 
 ALIGNMENT = 64
 """Bytes to which every tensor is aligned, as torch aligns its own allocations: kernels take the same path."""
@@ -142,6 +142,14 @@ def alias(tensor: Tensor, start: int, stop: int) -> Tensor:
     """
     storage = tensor.untyped_storage()[start * tensor.itemsize : stop * tensor.itemsize]
     return tensor.new_empty(0).set_(storage, 0, (stop - start,), (1,))
+
+
+def memory_like(tensor: Tensor, earlier: Tensor | None) -> Tensor:
+    """Return memory for a copy of a tensor. That of an earlier copy is used again if it still fits."""
+    if earlier is not None and kind_of(earlier) == kind_of(tensor):
+        return earlier
+    with torch.inference_mode(False):
+        return torch.empty_like(tensor, requires_grad=False)
 
 
 def check_tensors(tensors: Sequence[Tensor]) -> None:

@@ -15,6 +15,7 @@ from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
 from hvd_gossip.mixing.kernels.updates import Corrections, correct_momenta, scale_updates
+from hvd_gossip.mixing.layout import kind_of, memory_like
 from hvd_gossip.utils import accelerator
 
 __all__ = ["LocalUpdate", "correction_factors"]
@@ -65,15 +66,10 @@ class LocalUpdate:
             torch._foreach_copy_(self._copy_list.select(where), trained.parameters.select(where))
 
     def _memory_for(self, position: int, parameter: Tensor, is_needed: bool) -> Tensor | None:
+        if is_needed:
+            self._copies[position] = memory_like(parameter, self._copies.get(position))
         copy = self._copies.get(position)
-        kind = (parameter.shape, parameter.dtype, parameter.device)
-        if copy is not None and (copy.shape, copy.dtype, copy.device) == kind:
-            return copy
-        if not is_needed:
-            return None
-        with torch.inference_mode(False):
-            self._copies[position] = torch.empty_like(parameter, requires_grad=False)
-        return self._copies[position]
+        return copy if copy is not None and kind_of(copy) == kind_of(parameter) else None
 
     def begin(self, trained: Trained, stepping: Mask, gains: Sequence[float]) -> None:
         """Before the optimizer's step, remember the parameters whose update will be scaled."""

@@ -27,20 +27,35 @@ from hvd_gossip.mixing.kernels.updates import lerp
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_integer, check_range
 
-__all__ = ["DaSGD"]
+__all__ = ["DaSGD", "LateGlobalAverage", "State"]
 
 
 class State(NamedTuple):
-    """The state of DaSGD.
+    """The state of a `LateGlobalAverage`.
 
     Attributes:
-        pending_average: m until it is applied, else nothing.
+        pending_average: the mean of all models until it is applied, else nothing.
     """
 
     pending_average: list[Tensor]
 
 
-class DaSGD(Algorithm):
+class LateGlobalAverage(Algorithm):
+    """An algorithm whose only state is a mean of all models, which a later step applies."""
+
+    averages_globally = True
+
+    def init(self, x: Buffers) -> State:
+        return State([])
+
+    def keeps_parameters(self, state: State) -> bool:
+        return bool(state.pending_average)
+
+    def follow(self, write: Write, state: State) -> None:
+        write.apply(state.pending_average)
+
+
+class DaSGD(LateGlobalAverage):
     """Local SGD with delayed averaging.
 
     Args:
@@ -54,7 +69,6 @@ class DaSGD(Algorithm):
 
     name = "dasgd"
     capabilities = Capabilities(averages_later=True, shares_state=True, has_state_per_parameter=True)
-    averages_globally = True
 
     def __init__(self, period: int = 4, delay: int = 1, xi: float = 0.25) -> None:
         self.period = check_integer("period", period, algorithm=self.name)
@@ -67,15 +81,6 @@ class DaSGD(Algorithm):
 
     def averaged_steps(self, step_count: int, state: State) -> int:
         return max(0, step_count - self.delay) // self.period * self.period
-
-    def init(self, x: Buffers) -> State:
-        return State([])
-
-    def keeps_parameters(self, state: State) -> bool:
-        return bool(state.pending_average)
-
-    def follow(self, write: Write, state: State) -> None:
-        write.apply(state.pending_average)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         local.update()

@@ -14,29 +14,15 @@ the equation is our interpretation. `hvd_gossip.algorithms.delayed` is another o
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
-from torch import Tensor
-
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
+from hvd_gossip.algorithms.base import LocalOptimizer, assign, copies
+from hvd_gossip.algorithms.dasgd import LateGlobalAverage, State
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, finish_later
-from hvd_gossip.mixing.writes import Write
 
 __all__ = ["DelayByOne"]
 
 
-class State(NamedTuple):
-    """The state of delay-by-one.
-
-    Attributes:
-        pending_average: the mean of the models that the last step has left, or nothing before the first step.
-    """
-
-    pending_average: list[Tensor]
-
-
-class DelayByOne(Algorithm):
+class DelayByOne(LateGlobalAverage):
     """A local update of the mean of all models, with a gradient that was computed while that mean was in progress."""
 
     name = "delay_by_one"
@@ -48,19 +34,9 @@ class DelayByOne(Algorithm):
         has_state_per_parameter=True,
     )
     delays_average = True
-    averages_globally = True
 
     def averaged_steps(self, step_count: int, state: State) -> int:
         return max(0, step_count - 1)
-
-    def init(self, x: Buffers) -> State:
-        return State([])
-
-    def keeps_parameters(self, state: State) -> bool:
-        return bool(state.pending_average)
-
-    def follow(self, write: Write, state: State) -> None:
-        write.apply(state.pending_average)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         mean = state.pending_average

@@ -209,14 +209,10 @@ class PackedChanges(Packed):
         super().__init__(vectors, four_bits.BLOCK_BYTES, "the parameters")
 
     def sum(self, parts: Tensor, factor: float, place: Place) -> Tensor:
-        # MPI sums in main memory, and a transport may have added blocks of zeros at the end.
+        # MPI sums in main memory.
         scales = self._scales[place.vector][place.first_block * BLOCK :][: parts.shape[1] // self.block_bytes * BLOCK]
         scales = scales.to(parts.device)
-        length = len(scales) // BLOCK * self.block_bytes
-        total = parts.new_zeros(parts.shape[1])
-        if length:
-            four_bits.add_up(parts[:, :length].contiguous(), factor, no_errors(scales), scales, out=total[:length])
-        return total
+        return four_bits.add_up(parts, factor, no_errors(scales), scales)[0]
 
 
 def no_errors(scales: Tensor) -> Tensor:

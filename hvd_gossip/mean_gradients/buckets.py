@@ -17,7 +17,7 @@ from torch import Tensor
 
 from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
-from hvd_gossip.mixing.layout import Layout, kind_of
+from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.utils.tensors import is_packed
 
 __all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "scale_for"]
@@ -111,7 +111,6 @@ class Buckets:
         self._slots = self._layout.slots
         self._part = part
         self._min_scale = min_scale
-        self._kinds = list(map(kind_of, self.parameters))
         self._is_complex = any(parameter.is_complex() for parameter in self.parameters)
         # The dtype, the strides, and the flags for lazy negation and conjugation that each gradient should have.
         self._forms = [(p.dtype, slot.stride, False, False) for p, slot in zip(parameters, self._slots, strict=True)]
@@ -161,7 +160,7 @@ class Buckets:
 
     def fit(self, indices: Sequence[int]) -> bool:
         """Return whether some parameters still have their planned shapes, dtypes and devices."""
-        return all(kind_of(self.parameters[index]) == self._kinds[index] for index in indices)
+        return all(self._layout.fits(index, self.parameters[index]) for index in indices)
 
     def memory_for(self, bucket: Bucket) -> Tensor:
         """Return a vector for the real numbers of a bucket.

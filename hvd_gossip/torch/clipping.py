@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.comm.runtime import job, stall
 from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.torch.engine.backward_passes import Stage
@@ -153,12 +154,18 @@ def clip_own_gradients(parameters: list[Tensor], limit: float | Tensor, norm: Te
     defer_clipping(parameters, limit, measured)
 
 
+def defers_clipping(runner: OptimizerRunner) -> bool:
+    """Return whether a runner gossips without a graph, and has yet to take the mean."""
+    is_current = not runner.backward_passes.is_superseded
+    return isinstance(runner.algorithm, Gossip) and is_current and not runner.gradient_probe.deferred.has_mean
+
+
 @disable_dynamo
 def defer_clipping(parameters: list[Tensor], limit: float | Tensor, norm: Norm | None = None) -> None:
     """Leave the clipping of the gradients that gossip averages to its step, and remove their parameters from a list."""
     for runner in runners_in_use():
         probe = runner.gradient_probe
-        if not runner.defers_clipping or not probe.deferred.concerns(parameters) or not probe.clips_whole_gradient():
+        if not defers_clipping(runner) or not probe.deferred.concerns(parameters) or not probe.clips_whole_gradient():
             continue
         parameters[:] = probe.deferred.add(parameters, float(limit), norm)
 

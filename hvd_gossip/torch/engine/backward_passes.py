@@ -104,6 +104,7 @@ class BackwardPasses:
         self._in_this_pass: dict[int, Tensor] = {}
         self._finished = 0
         self._is_superseded = False
+        self._first: Tensor | None = None
         self._hooks: dict[int, RemovableHandle] = {}
         weakref.finalize(self, remove_hooks, self._hooks).atexit = False
 
@@ -114,11 +115,12 @@ class BackwardPasses:
         self.is_lenient = self.clips_mean
         self._takes_mean = isinstance(method, MeanGradients)
 
-    def watch(self, parameters: Iterable[Tensor]) -> None:
+    def watch(self, parameters: Sequence[Tensor]) -> None:
         """Count the gradients of these parameters from now on. The passes so far still belong to the next step."""
         self._forget_counts()
         remove_hooks(self._hooks)
         self._is_superseded = False
+        self._first = next(iter(parameters), None)
         for parameter in parameters:
             key = id(parameter)
             if (earlier := _watchers.get(key)) and key in earlier._hooks:
@@ -181,6 +183,16 @@ class BackwardPasses:
             self._backward_id = backward_id()
             call_after_backward(self._end_pass)
         return True
+
+    def check_cuda_graphs(self, overlaps: bool) -> None:
+        """Refuse a step inside a CUDA graph, and captured passes if the averages overlap with computation."""
+        if self._first is not None and accelerator.is_capturing(self._first):
+            raise RuntimeError(
+                "An average cannot be captured in a CUDA graph. Capture only the forward and backward passes, without "
+                "`overlap`, and clip and step after each replay."
+            )
+        if self.is_captured and overlaps:
+            raise RuntimeError("`overlap` cannot be combined with CUDA graphs, whose replays run no hooks. Remove it.")
 
     def _check_extra_pass(self) -> None:
         if self.is_strict and not self._is_in_step:

@@ -25,6 +25,8 @@ from hvd_gossip.algorithms.method_choice import (
 from hvd_gossip.algorithms.notices import describe_method, missing_rule, warn_of_short_steps
 from hvd_gossip.algorithms.registry import GOSSIP, GOSSIP_ON_GRAPH
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.balance.monitor import Obstacle
+from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule, Topology
@@ -230,9 +232,24 @@ class Methods:
         """What all engines have sent so far."""
         return reduce(Traffic.plus, [engine.traffic for engine in self._engines.values()], Traffic())
 
-    def stored_name(self) -> str:
-        """Return the method's name for a state. The script may have set `normalizes_gradients` since it was chosen."""
-        return stored_name(self._choice.method(self._runner.user_optimizer).algorithm)
+    @property
+    def obstacle_to_balancing(self) -> Obstacle | None:
+        """What keeps this method from working with balanced batches on these ranks."""
+        if self.chosen.algorithm.asynchronous:
+            return Obstacle.ASYNCHRONOUS
+        if self._world.size < world.current().size:
+            return Obstacle.PROCESS_SET
+        return Obstacle.FAULT_TOLERANCE if self._world.may_lose_ranks else None
+
+    def state_dict(self, loaded_gains: Any) -> dict[str, Any]:
+        """Return the method's name and its engine's state. What was loaded and is not in use yet stays as it is."""
+        state = self.engine.state_dict()
+        if self.running != self.chosen and self.loaded:
+            state = {"algorithm": None, **self.loaded}
+        elif loaded_gains and self.algorithm.centralized:
+            state["feedback"] = loaded_gains
+        # The script may have set `normalizes_gradients` since the method was chosen.
+        return state | {"method": stored_name(self._choice.method(self._runner.user_optimizer).algorithm)}
 
     def describe(self) -> str:
         """Return the start-up line."""

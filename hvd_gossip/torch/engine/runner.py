@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
+from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.algorithms.graph_progress import GraphProgress
 from hvd_gossip.algorithms.method_choice import Method, Request
 from hvd_gossip.balance.monitor import Obstacle, StepMonitor
@@ -22,7 +22,6 @@ from hvd_gossip.comm.collectives.joined_steps import (
     serve_until_all_join,
 )
 from hvd_gossip.comm.collectives.process_set import coordinator_of, global_process_set
-from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
@@ -41,7 +40,6 @@ from hvd_gossip.torch.engine.pairing import check_unnamed
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.replica_copy import LoadedReplica
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
-from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.timer import Blocked, timer
 
 __all__ = ["OptimizerRunner"]
@@ -83,6 +81,7 @@ class OptimizerRunner:
     """
 
     engine_subclasses: ClassVar[Mapping[type[Engine], type[Engine]]] = {}
+    obstacle_to_balancing: ClassVar[Obstacle | None] = None
     needs_closure = False
     warns_of_nan = True
     may_edit_gradients = True
@@ -117,15 +116,8 @@ class OptimizerRunner:
         self.methods.open()
         self.awaits_first_step = self.engine.needs_all_ranks
         watch_blocking_calls(self.joining_ranks)
-        self.monitor = StepMonitor(self._obstacle_to_balancing())
+        self.monitor = StepMonitor(self.obstacle_to_balancing or self.methods.obstacle_to_balancing)
         self._connect_monitor()
-
-    def _obstacle_to_balancing(self) -> Obstacle | None:
-        if self.requested_algorithm.asynchronous:
-            return Obstacle.ASYNCHRONOUS
-        if self._world.size < world.current().size:
-            return Obstacle.PROCESS_SET
-        return Obstacle.FAULT_TOLERANCE if self._world.may_lose_ranks else None
 
     def _connect_monitor(self) -> None:
         with self.resources.collect():
@@ -151,6 +143,7 @@ class OptimizerRunner:
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
         with torch.no_grad():
             self.begin_step()
+            self.methods.print_name()
             result = self.engine.step(update, closure)
             self._has_begun_step = False
             self.gradient_probe.end_step()
@@ -161,7 +154,7 @@ class OptimizerRunner:
     def begin_step(self) -> None:
         """Follow what all ranks have loaded, or done to their parameters. A step may call this several times."""
         self._world.check_in_use()
-        self._check_cuda_graphs()
+        self.backward_passes.check_cuda_graphs(self.mixers.overlaps)
         announce_step(self._number, self.step_count + 1)
         self._has_begun_step = True
         self.before_step(self.user_optimizer)
@@ -184,15 +177,6 @@ class OptimizerRunner:
         if self._world.rank == 0:
             self.backward_passes.warnings.warn_of_data_parallel(self.parameters.tensors, self._world.size)
 
-    def _check_cuda_graphs(self) -> None:
-        if self._world.size > 1 and any(map(accelerator.is_capturing, self.parameters.tensors[:1])):
-            raise RuntimeError(
-                "An average cannot be captured in a CUDA graph. Capture only the forward and backward passes, without "
-                "`overlap`, and clip and step after each replay."
-            )
-        if self.backward_passes.is_captured and self.mixers.overlaps:
-            raise RuntimeError("`overlap` cannot be combined with CUDA graphs, whose replays run no hooks. Remove it.")
-
     @torch.no_grad()
     def start(self) -> None:
         """Begin the next step in a forward pass, which must not wait for other ranks as the first step does."""
@@ -203,10 +187,6 @@ class OptimizerRunner:
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""
         self.engine.cancel_pending()
-
-    def name_method(self) -> None:
-        """Print the start-up line if it is due."""
-        self.methods.print_name()
 
     def select_parameters(self) -> None:
         """Find the trained parameters, on all ranks together, and watch their gradients."""
@@ -325,12 +305,7 @@ class OptimizerRunner:
 
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
         """Return what is saved besides the optimizer's state and the parameters, which may be the replicas' mean."""
-        state = self.engine.state_dict()
-        if self.methods.running != self.method and self.methods.loaded:
-            state = {"algorithm": None, **self.methods.loaded}
-        elif self._replica.gains and self.algorithm.centralized:
-            state["feedback"] = self._replica.gains
-        state |= {"step_count": self.step_count, "epoch": self.epoch, "method": self.methods.stored_name()}
+        state = self.methods.state_dict(self._replica.gains) | {"step_count": self.step_count, "epoch": self.epoch}
         state |= self.mixers.state_dict() | self.parameters.state_dict() | self.graph_progress.state_dict()
         return mark_as_mean(state) if is_of_mean else state
 
@@ -412,12 +387,6 @@ class OptimizerRunner:
     def shares_gradients(self) -> bool:
         """Whether several ranks step with the same gradient."""
         return has_equal_replicas(self.algorithm) or self.engine.shares_gradients
-
-    @property
-    def defers_clipping(self) -> bool:
-        """Whether PyTorch's clipping functions leave their work to the step, since the mean has yet to be taken."""
-        is_current = not self.backward_passes.is_superseded
-        return isinstance(self.algorithm, Gossip) and is_current and not self.gradient_probe.deferred.has_mean
 
     @property
     def joining_ranks(self) -> World:

@@ -226,6 +226,7 @@ class ShardedRunner(OptimizerRunner):
         MeanEngine: ShardedMeanEngine,
         GossipEngine: ShardedGossipEngine,
     }
+    obstacle_to_balancing = Obstacle.SHARDS
 
     def __init__(
         self,
@@ -262,9 +263,6 @@ class ShardedRunner(OptimizerRunner):
     @property
     def joining_ranks(self) -> World:
         return world.current()
-
-    def _obstacle_to_balancing(self) -> Obstacle:
-        return Obstacle.SHARDS
 
     def select_parameters(self) -> None:
         super().select_parameters()

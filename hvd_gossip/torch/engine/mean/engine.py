@@ -177,7 +177,6 @@ class MeanEngine(Engine):
 
     def step(self, update: Update, closure: Closure | None) -> Any:
         runner = self._runner
-        runner.name_method()
         self._parameters.trained.begin_step(self._parameters.optimizer)
         result = None
         if self._awaits_closure or self._agree():

@@ -194,7 +194,6 @@ class MixingEngine(Runner, Engine):
             runner.gradient_probe.unscale(runner.user_optimizer)
         if self.gain_loop:
             self.gain_loop.agree()
-        runner.name_method()
         self._parameters.trained.begin_step(self.optimizer)
         updates = self._prepare_gradients(scaler)
         kept_weights = self._parameters.kept_weights

@@ -12,7 +12,7 @@ from typing import Any
 
 from rich.table import Table
 
-from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_consensus
+from hvd_gossip.graphs import Schedule, plots, registry, schedule
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
 from hvd_gossip.graphs.analysis.summary import Description, describe
 from hvd_gossip.graphs.fitted_ada import ADA, dense_start
@@ -22,7 +22,6 @@ from hvd_gossip.utils.terminal import printable
 
 __all__ = ["check_size", "format_number", "format_rounds", "run"]
 
-MAX_PLOTTED_ROUNDS = 2_000
 MAX_REPLICAS = 10_000_000
 
 
@@ -54,7 +53,7 @@ def run(arguments: Any) -> None:
     if len(schedules) == 1:
         path = plots.draw_topology(schedules[0](arguments.round or 0, arguments.epoch), Path(arguments.plot))
     else:
-        path = plot_consensus(schedules, descriptions, arguments.epoch, Path(arguments.plot))
+        path = plots.plot_consensus(schedules, descriptions, arguments.epoch, Path(arguments.plot))
     print(printable(f"plot: {path}"), file=sys.stderr if arguments.json else sys.stdout)
 
 
@@ -110,14 +109,3 @@ def _description_row(description: Description) -> dict[str, object]:
         "MB/step": format_number(description.bytes_per_step / 1e6),
         "messages/step": format_number(description.messages_per_step),
     }
-
-
-def plot_consensus(schedules: list[Schedule], descriptions: list[Description], epoch: int, path: Path) -> Path:
-    """Plot how fast several graphs reach consensus, and return the path of the file."""
-    if descriptions[0].n == 1:
-        raise ValueError("there is nothing to plot: a single replica needs no consensus")
-    curves = {}
-    for graph, description in zip(schedules, descriptions, strict=True):
-        errors = simulate_consensus(graph, description.epsilon, MAX_PLOTTED_ROUNDS, epoch=epoch)
-        curves[description.graph] = (errors, description.bytes_per_step)
-    return plots.plot_consensus(curves, descriptions[0].n, descriptions[0].epsilon, path)

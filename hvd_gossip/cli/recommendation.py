@@ -26,7 +26,6 @@ from hvd_gossip.graphs.analysis.methods import (
     rank_methods,
 )
 from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, OVERLAP, TIE, Choice, Recommendation, Training, recommend
-from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.tables import print_table, terminal_table
 from hvd_gossip.utils.terminal import printable
 
@@ -163,7 +162,7 @@ def rank_by_step(arguments: Any) -> None:
         for name, reason in result.skipped.items():
             print(printable(f"skipped: {reason}" if name in reason else f"skipped: {name}: {reason}"))
     if arguments.plot:
-        path = plot_recommendation(result, n, arguments.epsilon, Path(arguments.plot))
+        path = plots.plot_recommendation(result.choices, n, arguments.epsilon, Path(arguments.plot))
         print(printable(f"plot: {path}"), file=sys.stderr if arguments.json else sys.stdout)
 
 
@@ -324,19 +323,3 @@ def _explain_rank(best: Choice, choices: list[Choice]) -> list[str]:
     if choices[0] is not best and choices[0].seconds <= TIE * best.seconds:
         lines.append(f"  {choices[0].graph} is about as fast or faster, and averages exactly.")
     return lines
-
-
-def plot_recommendation(result: Recommendation, n: int, epsilon: float, path: Path) -> Path:
-    """Plot the ranked graphs as a bar chart into a PNG file, and return its path.
-
-    Raises:
-        ValueError: the file cannot be written, or no graph has a finite time.
-    """
-    points = {
-        f"{choice.graph} {choice.options.replace(OVERLAP, '--overlap true')}".strip(): (choice.seconds, choice.steps)
-        for choice in result.choices
-        if 0 < choice.steps < math.inf
-    }
-    if not points:
-        raise ValueError(f"there is nothing to plot: no graph of {counted(n)} has a finite time to consensus")
-    return plots.plot_recommendation(points, n, epsilon, path)

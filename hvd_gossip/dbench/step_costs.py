@@ -85,9 +85,8 @@ def step_costs(
     config = TrainConfig(**{name: getattr(config, name) for name in TRAFFIC_OPTIONS})
     config.clock = dataclasses.replace(config.clock, parameters=config.clock.parameters or parameters)
     config.algorithm = without_correction(config.algorithm)
-    with warnings.catch_warnings():
-        # The run itself warns of its graph and its algorithm.
-        warnings.simplefilter("ignore", UserWarning)
+    # The run itself warns of its graph and its algorithm.
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
         method, graph = setup.build_method(config, config.n or 1)
         if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
             raise ValueError(ADAPTIVE_TRAFFIC)

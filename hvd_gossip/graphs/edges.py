@@ -184,8 +184,8 @@ def _with_rule(name: str, n: int, edges: Edges, rule: str | None) -> Topology:
     topology = MatrixTopology(name, matrix_by_rule(n, rows, columns, default))
     if rule in (None, default):
         return topology
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # `from_edges` warns of the final weights
+    # `from_edges` warns of the final weights.
+    with warnings.catch_warnings(action="ignore"):
         return reweight(topology, str(rule))
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from hvd_gossip.graphs.analysis.consensus import simulate_consensus
+from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice
+from hvd_gossip.graphs.analysis.summary import Description
+from hvd_gossip.graphs.schedules import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.utils.plotting import COLORS, add_legend, counted, keep_text, labeled, new_figure, save, style
 
@@ -21,6 +26,7 @@ MAX_ARROWS = 600
 """Directed graphs with more edges are drawn without arrow heads."""
 MAX_NUMBERED_REPLICAS = 48
 """Replicas of larger graphs are drawn without their numbers."""
+MAX_PLOTTED_ROUNDS = 2_000
 
 
 def draw_topology(topology: Topology, path: str | Path) -> Path:
@@ -120,22 +126,19 @@ def _draw_matrix(figure: Any, axis: Any, topology: Topology) -> None:
     axis.yaxis.get_major_locator().set_params(integer=True)
 
 
-def plot_consensus(curves: dict[str, tuple[np.ndarray, float]], n: int, epsilon: float, path: Path) -> Path:
-    """Plot the disagreement of the replicas against rounds and against bytes, for several graphs, into a PNG file.
-
-    Args:
-        curves: by graph, the disagreement after each round, float64 of shape [rounds + 1], and the bytes that a rank
-            sends in a round.
-        n: the number of replicas.
-        epsilon: the disagreement at consensus, drawn as a line.
-        path: the PNG file; its folder is created if it is missing.
-
-    Returns:
-        The path of the file.
+def plot_consensus(schedules: Sequence[Schedule], descriptions: Sequence[Description], epoch: int, path: Path) -> Path:
+    """Plot the disagreement of the replicas against rounds and against bytes, and return the path of the file.
 
     Raises:
-        ValueError: the name does not end in .png, or the file cannot be written.
+        ValueError: there is only one replica, or the file cannot be written.
     """
+    n, epsilon = descriptions[0].n, descriptions[0].epsilon
+    if n == 1:
+        raise ValueError("there is nothing to plot: a single replica needs no consensus")
+    curves = {}
+    for graph, description in zip(schedules, descriptions, strict=True):
+        errors = simulate_consensus(graph, epsilon, MAX_PLOTTED_ROUNDS, epoch=epoch)
+        curves[description.graph] = (errors, description.bytes_per_step)
     figure = new_figure(path, 13, 5.4)
     axes = figure.subplots(1, 2, sharey=True)
     for index, (name, (errors, round_bytes)) in enumerate(curves.items()):
@@ -159,21 +162,19 @@ def plot_consensus(curves: dict[str, tuple[np.ndarray, float]], n: int, epsilon:
     return save(figure, path)
 
 
-def plot_recommendation(points: dict[str, tuple[float, float]], n: int, epsilon: float, path: Path) -> Path:
-    """Plot the duration of a step with several graphs, and the steps to consensus, as a bar chart into a PNG file.
-
-    Args:
-        points: by graph, the seconds of a step and the number of steps to consensus; best first.
-        n: the number of replicas.
-        epsilon: the fraction of the disagreement that remains at consensus.
-        path: the PNG file; its folder is created if it is missing.
-
-    Returns:
-        The path of the file.
+def plot_recommendation(choices: Sequence[Choice], n: int, epsilon: float, path: Path) -> Path:
+    """Plot the duration of a step and the steps to consensus as a bar chart, and return the path of the file.
 
     Raises:
-        ValueError: the name does not end in .png, or the file cannot be written.
+        ValueError: no graph has a finite time, or the file cannot be written.
     """
+    points = {
+        f"{choice.graph} {choice.options.replace(OVERLAP, '--overlap true')}".strip(): (choice.seconds, choice.steps)
+        for choice in choices
+        if 0 < choice.steps < np.inf
+    }
+    if not points:
+        raise ValueError(f"there is nothing to plot: no graph of {counted(n)} has a finite time to consensus")
     figure = new_figure(path, 10, 1.6 + 0.32 * len(points))
     axes = figure.subplots(1, 2, sharey=True)
     names = list(points)

@@ -125,9 +125,8 @@ def reweight_schedule(schedule: Schedule, rule: str) -> Schedule:
 
     @lru_cache(maxsize=schedule.period or 4)
     def reweight_silently(topology: Topology) -> Topology:
-        with warnings.catch_warnings():
-            # `validate_schedule` warns once for the whole schedule.
-            warnings.simplefilter("ignore", UserWarning)
+        # `validate_schedule` warns once for the whole schedule.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
             return reweight(topology, rule)
 
     reweighted = _map_rounds(schedule, spec_string.with_option(schedule.name, weights=rule), reweight_silently)

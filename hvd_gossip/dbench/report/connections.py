@@ -93,9 +93,8 @@ def graph_gap(graph: str, n: int, seed: int, epoch: int) -> float:
     if n > MAX_GAP_REPLICAS:
         return math.nan
     try:
-        with warnings.catch_warnings():
-            # Training has warned about a graph that does not preserve the mean.
-            warnings.simplefilter("ignore", UserWarning)
+        # Training has warned about a graph that does not preserve the mean.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
             return consensus_rate(schedule(graph, n, seed), None, epoch).gap
     except ValueError:
         return math.nan

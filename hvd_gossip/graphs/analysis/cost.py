@@ -32,6 +32,7 @@ from hvd_gossip.utils.option_checks import check_number
 
 __all__ = [
     "Cost",
+    "allreduce_seconds",
     "edge_cost",
     "gossip_cost",
     "group_cost",
@@ -100,7 +101,7 @@ def gossip_cost(
     if isinstance(topology, GroupMeans):
         groups = Cliques(topology.groups)
         inside = clique_cost(groups, 2 * full_size, machine, nodes)
-        nodes_of_groups = nodes[groups.order[groups.starts[:-1]]]
+        nodes_of_groups = np.array(topology.nodes_of_groups(tuple(nodes.tolist())))
         between = gossip_cost(topology.between, parameters, machine, bytes_per_parameter, nodes_of_groups)
         return cost_in_turn(inside, between, int(groups.sizes.min()))
     if cliques := sliced_cliques(topology, is_compressed, tuple(nodes.tolist())):
@@ -293,6 +294,12 @@ def tree_allreduce_cost(n: int, parameters: float, machine: Machine, bytes_per_p
     # Messages inside and between nodes follow each other, so that their times are added, unlike those of gossip.
     intra_time, inter_time = intra_bytes / machine.intra_node.bandwidth, inter_bytes / machine.inter_node.bandwidth
     return cost._replace(seconds=cost.seconds - max(intra_time, inter_time) + (intra_time + inter_time))
+
+
+def allreduce_seconds(n: int, parameters: float, machine: Machine, bytes_per_parameter: float) -> float:
+    """Return the duration of an allreduce over a ring or a tree, whichever is faster."""
+    costs = (ring_allreduce_cost, tree_allreduce_cost)
+    return min(cost(n, parameters, machine, bytes_per_parameter).seconds for cost in costs)
 
 
 def group_cost(

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.cost import allreduce_seconds, ring_allreduce_cost, schedule_cost
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
@@ -93,13 +93,14 @@ def rank_methods(
         delayed_part: the fraction of gossip's steps that were late in a run of this job. It depends on the task and
             can be 0, so no step counts as late by default.
     """
-    exchange = mean_seconds(training)
+    exchange = allreduce_seconds(training.n, training.parameters, training.machine, training.bytes_per_parameter)
     allreduce = Method("allreduce", "--algorithm allreduce", training.times.during_backward(exchange), 1.0, copies=1)
     ddp = allreduce._replace(name=DDP, options="")
     methods = [ddp, allreduce, *specialized_methods(training)]
     if training.n > 1 and training.bytes_per_parameter > 2:
         casts = CAST_BYTES * training.parameters / memory_bandwidth
-        seconds = training.times.during_backward(mean_seconds(training, 2)) + casts
+        halved = allreduce_seconds(training.n, training.parameters, training.machine, 2)
+        seconds = training.times.during_backward(halved) + casts
         methods.append(Method(DDP_16_BITS, "", seconds, 1.0, casts, copies=1.5))
     own = [allreduce._replace(name=GOSSIP, options="")]
     preferred = own
@@ -143,13 +144,6 @@ def host_seconds(training: Training) -> float:
     # The ranks of a node form one stage, and more than 32 nodes form two.
     stages = 1 + (ranks_per_node > 1) + (training.n > 32 * ranks_per_node)
     return HOST_SECONDS + STAGE_SECONDS * stages * training.parameters
-
-
-def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
-    """Return the duration of an average over all replicas."""
-    width = bytes_per_parameter or training.bytes_per_parameter
-    costs = (ring_allreduce_cost, tree_allreduce_cost)
-    return min(cost(training.n, training.parameters, training.machine, width).seconds for cost in costs)
 
 
 def specialized_methods(training: Training) -> Iterator[Method]:

@@ -258,12 +258,6 @@ def _graph_choices(text: str, training: Training) -> list[Choice]:
     return choices
 
 
-def _build(text: str, training: Training, groups: int | None) -> Schedule:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # the reason says whether the mean changes
-        return schedule(text, groups or training.n, training.seed)
-
-
 def _choice_of(text: str, graph: Schedule, training: Training, groups: int | None) -> Choice:
     rate = consensus_rate(graph)
     size = training.n // groups if groups else 1
@@ -296,7 +290,9 @@ def _evaluate_run(text: str, training: Training, groups: int | None) -> Choice:
         # As in any long run, each number of neighbors lasts equally long.
         start = dense_start(groups or training.n)
         spec = fitted_ada(start, Length("epoch", max(2, start - 1)))
-    graph = _build(spec, training, groups)
+    # The reason says whether the mean changes.
+    with warnings.catch_warnings(action="ignore"):
+        graph = schedule(spec, groups or training.n, training.seed)
     over = spec_string.parse(spec)[1].get("over") if spec.partition(":")[0].strip() == ADA else None
     if over is None:
         return _choice_of(text, graph, training, groups)

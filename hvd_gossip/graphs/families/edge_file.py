@@ -125,8 +125,7 @@ def _undirected_in_doubt(name: str, n: int, edges: Edges, one_way: Edges, weight
 
 
 def _is_valid_if_directed(n: int, edges: Edges, weights: str | None) -> bool:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
         try:
             from_edges("", n, edges, True, weights)
         except ValueError:

@@ -250,9 +250,6 @@ class Partition(Topology):
     def edge_key(self) -> Hashable:
         return ("partition", self.groups.tobytes())
 
-    def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
-        return self._degrees[ranks]
-
     def degrees(self) -> tuple[np.ndarray, np.ndarray]:
         return self._degrees, self._degrees
 

@@ -67,8 +67,6 @@ class Timing:
 
     def quartiles(self) -> tuple[float, float]:
         """Return the first and the third quartile of the times, in seconds."""
-        if len(self.seconds) < 2:
-            return self.seconds[0], self.seconds[0]
         low, _, high = statistics.quantiles(self.seconds, n=4, method="inclusive")
         return low, high
 

@@ -170,11 +170,10 @@ def dbench(arguments: Any) -> None:
         execute.dry_run(experiment)
         return
     failed = execute.run(experiment, lambda text: print(text, flush=True))
-    folder = Path(experiment.folder).expanduser()
-    print(printable(f"experiment folder: {folder}"))
+    print(printable(f"experiment folder: {experiment.path}"))
     if not experiment.tune_only:
         extension = f" --extension {shell_path(Path(experiment.extension))}" if experiment.extension else ""
-        print(f"report: hvd-gossip report {shell_path(folder)}{extension} --out report")
+        print(f"report: hvd-gossip report {shell_path(experiment.path)}{extension} --out report")
     if failed:
         runs = plotting.counted(len(failed), "run")
         print(f"hvd-gossip: {runs} failed. Run the same command again to retry.", file=sys.stderr)

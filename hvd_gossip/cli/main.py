@@ -61,8 +61,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
     except KeyboardInterrupt:
-        size = launcher.read_variable(launcher.SIZE)
-        if command not in SINGLE_PROCESS_COMMANDS and size and size[1] > 1:
+        if command not in SINGLE_PROCESS_COMMANDS and has_several_ranks():
             raise
         hint = (
             ". Run the same command again to resume from the last checkpoint."
@@ -163,8 +162,7 @@ def exit_with_error(message: str, all_ranks: bool = True) -> NoReturn:
     if all_ranks and is_split_job():
         # The first error status ends the job, and no rank can wait for another here: rank 0 alone reports the error.
         sys.exit(2 if is_first_rank() else 0)
-    size = launcher.read_variable(launcher.SIZE)
-    if all_ranks and size and size[1] > 1:
+    if all_ranks and has_several_ranks():
         from hvd_gossip.comm.runtime import world
 
         # The launcher ends all ranks as soon as one has failed: rank 0 must have printed its message before.
@@ -199,9 +197,11 @@ def is_first_on_node() -> bool:
     return (launcher.read_variable(launcher.LOCAL_RANK) or ("", 0))[1] == 0
 
 
+def has_several_ranks() -> bool:
+    """Return whether a launcher has started this process together with others."""
+    return (launcher.read_variable(launcher.SIZE) or ("", 1))[1] > 1
+
+
 def is_split_job() -> bool:
     """Return whether the launcher started several processes, each of which has no MPI or believes to be alone."""
-    size = launcher.read_variable(launcher.SIZE)
-    if size is None or size[1] == 1:
-        return False
-    return bool(MPI.library_problem() or MPI.COMM_WORLD.Get_size() == 1)
+    return has_several_ranks() and bool(MPI.library_problem() or MPI.COMM_WORLD.Get_size() == 1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,8 @@ import humanize
 import numpy as np
 from rich.table import Table
 
-from hvd_gossip.dbench.runs import Run, experiment_name
+from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.statistics import steady_median
 from hvd_gossip.utils.plotting import (
     draw_curve,
     label_axis,
@@ -47,7 +47,7 @@ def table(runs: list[Run]) -> Table:
     note = "bytes/step/rank includes those within a node"
     note += ", and is the theoretical minimum for allreduce" * any(run.centralized for run in runs)
     has_nodes = any(bytes_between_nodes(run) >= 0 for run in runs)
-    heading = "implementation: " * any(map(experiment_name, runs)) + "algorithm, graph"
+    heading = "implementation: " * any(run.implementation for run in runs) + "algorithm, graph"
     metrics = dict(zip(metric_columns(runs), ("", "_mean", "_worst"), strict=True))
     has_several_tasks = len({run.config["task"] for run in runs}) > 1
     rows = [
@@ -72,7 +72,7 @@ def table(runs: list[Run]) -> Table:
 def labels(runs: list[Run]) -> list[str]:
     """Return a unique label for each run: any implementation, algorithm and graph, and n and folder if needed."""
     names = [run.label + ", on validation samples" * run.is_validated for run in runs]
-    names = [f"{own}: {name}" if own else name for own, name in zip(map(experiment_name, runs), names, strict=True)]
+    names = [f"{own}: {name}" if (own := run.experiment_label) else name for run, name in zip(runs, names, strict=True)]
     if len({run.config["n"] for run in runs}) > 1:
         names = [f"{name}, n={run.config['n']}" for name, run in zip(names, runs, strict=True)]
     folders = [run.folder.name for run in runs]
@@ -99,10 +99,8 @@ def bytes_between_nodes(run: Run) -> float:
 
 
 def seconds_per_epoch(run: Run) -> float:
-    """Return the median time of an epoch; the first one, which fills caches, is left out where there are several."""
-    seconds = np.diff(run.elapsed, prepend=0.0)
-    known = seconds[np.isfinite(seconds)].tolist()
-    return statistics.median(known[1:] or known or [math.nan])
+    """Return the usual time of an epoch."""
+    return steady_median(np.diff(run.elapsed, prepend=0.0))
 
 
 def format_seconds(seconds: float) -> str:

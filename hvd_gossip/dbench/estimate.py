@@ -7,7 +7,6 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from hvd_gossip import tasks
@@ -80,7 +79,7 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
     samples: dict[tuple[str, str], tasks.Task] = {}
     seconds = []
     disk = passing = 0.0
-    has_begun = any(runs_of(Path(experiment.folder).expanduser(), name) for name in experiment.implementations)
+    has_begun = any(runs_of(experiment.path, name) for name in experiment.implementations)
     devices.share_cores(jobs)
     allocator.keep_freed_memory()
     try:
@@ -149,11 +148,10 @@ def visible_differences(experiment: Experiment) -> str:
 
 def deviation_so_far(experiment: Experiment) -> tuple[float, str] | None:
     """Return the largest standard deviation between seeds that the finished runs of a scale show, and its unit."""
-    parent = Path(experiment.folder).expanduser()
     results: dict[int, dict[str, dict[int, float]]] = {}
     unit = ""
     for name, n in experiment.groups:
-        for run in map(runs.read, filter(runs.is_finished, runs_of(parent, name, n))):
+        for run in map(runs.read, filter(runs.is_finished, runs_of(experiment.path, name, n))):
             if not run.is_validated and not run.diverged and math.isfinite(run.final_metric()):
                 results.setdefault(n, {}).setdefault(name, {})[run.config["seed"]] = run.final_metric()
                 unit = "points" if run.in_percent else f"in {run.metric}"

@@ -76,7 +76,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
     Raises:
         ValueError: data is missing, or the folder is in use by another job or holds another experiment.
     """
-    folder = Path(experiment.folder).expanduser()
+    folder = experiment.path
     if is_simulated(experiment):
         prepare_simulations()
     check_inputs(experiment)
@@ -111,15 +111,14 @@ def check_inputs(experiment: Experiment) -> None:
     Raises:
         ValueError: data is missing, or the folder holds another experiment or runs with other code or data.
     """
-    parent = Path(experiment.folder).expanduser()
-    experiment_file.check_folder(experiment, parent)
+    experiment_file.check_folder(experiment, experiment.path)
     specs = {spec.implementation: spec for spec in run_specs(experiment)}
     by_data: dict[str, tuple[TrainConfig, list[Path]]] = {}
     for name, spec in specs.items():
         config = spec.config()
         key = repr((config.task, config.data.folder, folder_options(vars(config.data))))
         _, runs = by_data.setdefault(key, (config, []))
-        runs += filter(run_folder.has_begun, runs_of(parent, name))
+        runs += filter(run_folder.has_begun, runs_of(experiment.path, name))
     check_code(experiment, specs.values())
     for config, runs in by_data.values():
         check_data(tasks.load(config.task, config.data.folder, **folder_options(vars(config.data))), runs)
@@ -127,7 +126,7 @@ def check_inputs(experiment: Experiment) -> None:
 
 def begun_runs(experiment: Experiment) -> list[Path]:
     """Return the runs in an experiment's folder that have results."""
-    folders = sorted(path.parent for path in Path(experiment.folder).expanduser().glob(f"*/{run_folder.ABOUT}"))
+    folders = sorted(path.parent for path in experiment.path.glob(f"*/{run_folder.ABOUT}"))
     return list(filter(run_folder.has_begun, folders))
 
 
@@ -187,7 +186,7 @@ def dry_run(experiment: Experiment) -> None:
     Raises:
         ValueError: the folder holds another experiment, or its code or data has changed since its first runs.
     """
-    experiment_file.check_folder(experiment, Path(experiment.folder).expanduser())
+    experiment_file.check_folder(experiment, experiment.path)
     unfinished = [spec for spec in tuning.current_specs(experiment) if not is_complete(spec.folder)]
     if begun_runs(experiment):
         check_inputs(experiment)

@@ -115,6 +115,11 @@ class Experiment:
     extension: str | None = None
     """A FILE.py that registers algorithms, graphs or compressors for all runs."""
 
+    @property
+    def path(self) -> Path:
+        """The folder of the runs."""
+        return Path(self.folder).expanduser()
+
     def grid(self, name: str) -> Grid:
         """Return the scales, seeds and learning rates of an implementation."""
         own = self.implementations[name]
@@ -247,7 +252,7 @@ def run_spec(
     Raises:
         ValueError: an option is unknown, or one that the experiment sets itself.
     """
-    parent = Path(experiment.folder).expanduser()
+    parent = experiment.path
     layout = experiment_layout(parent)
     validates = is_tuning and layout.validates
     suffix = "" if learning_rate is None else f"{layout.lr_prefix}{learning_rate:g}"

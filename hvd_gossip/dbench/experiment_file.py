@@ -47,7 +47,7 @@ def read(path: Path, is_dry_run: bool = False) -> Experiment:
         ValueError: the file cannot be read, or the experiment cannot be run.
     """
     experiment = load(path)
-    folder = Path(experiment.folder).expanduser()
+    folder = experiment.path
     if path.resolve() == copy_path(folder).resolve() and not has_runs(folder):
         raise ValueError(f"The experiment would overwrite {path} with its own copy. Rename it or change `folder`.")
     # The runs that are left must be comparable with those that are done.
@@ -76,7 +76,7 @@ def previews_extension(experiment: Experiment) -> bool:
     """
     if experiment.extension is None or experiment.budgets:
         return False
-    saved = read_copy(Path(experiment.folder).expanduser())
+    saved = read_copy(experiment.path)
     return saved is None or saved.extension != experiment.extension
 
 
@@ -208,7 +208,7 @@ def check(experiment: Experiment, checks_methods: bool = True) -> None:
     if experiment.extend_rates and all(len(grid.learning_rates) < 2 for grid in grids.values()):
         raise ValueError("extend_rates requires at least two learning_rates, because it continues their ratio.")
     has_search = any("search" in own for own in experiment.implementations.values())
-    if (experiment.tune_only or has_search) and not experiment_layout(Path(experiment.folder).expanduser()).validates:
+    if (experiment.tune_only or has_search) and not experiment_layout(experiment.path).validates:
         entry = "search" if has_search else "tune_only"
         raise ValueError(f"{entry} needs a new folder, because this experiment was begun without validation samples.")
     if runs > MAX_RUNS:
@@ -389,16 +389,14 @@ class Outline(NamedTuple):
     """What a report needs to know of an experiment.
 
     Attributes:
-        implementations: their names, in their order.
+        labels: what a report calls each implementation, by its name and in the order of the experiment.
         budget: what is held equal: "epochs", "bytes", "steps" or "time".
         tune_by: what learning rates are chosen by.
-        labels: what a report calls each implementation.
     """
 
-    implementations: tuple[str, ...] = ()
+    labels: dict[str, str]
     budget: str = "epochs"
     tune_by: str = OLD_TUNING
-    labels: tuple[str, ...] = ()
 
 
 def outline(folder: Path) -> Outline:
@@ -407,7 +405,7 @@ def outline(folder: Path) -> Outline:
         status = (path := copy_path(folder)).stat()
         return read_outline(path, status.st_mtime_ns, status.st_size)
     except OSError, ValueError, KeyError, TypeError, AttributeError:
-        return Outline()
+        return Outline({})
 
 
 @lru_cache(maxsize=16)
@@ -415,6 +413,5 @@ def read_outline(path: Path, *version: int) -> Outline:
     """Read the outline in a version of a copy."""
     values = read_stored(path)
     budget = next((name.removeprefix("equal_") for name in BUDGETS if values.get(name)), "epochs")
-    implementations = values["implementations"]
-    labels = tuple(str((implementations[name] or {}).get("label", name)) for name in implementations)
-    return Outline(tuple(map(str, implementations)), budget, values.get("tune_by") or OLD_TUNING, labels)
+    labels = {str(name): str((own or {}).get("label", name)) for name, own in values["implementations"].items()}
+    return Outline(labels, budget, values.get("tune_by") or OLD_TUNING)

@@ -82,9 +82,7 @@ def may_overlap(run: Run) -> bool:
     """Return whether a run has synchronous averages that overlap with its computation, other than allreduce's."""
     if run.config["overlap"] or any(record.get("delayed_part") for record in run.records):
         return True
-    try:
-        method = algorithm(run.config["algorithm"])
-    except ValueError:
+    if (method := run.method) is None:
         return False
     return method.capabilities.averages_later or (method.mixes_copy and method.capabilities.mixes_parameters)
 

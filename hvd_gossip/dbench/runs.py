@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from hvd_gossip.algorithms import algorithm
+from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.algorithms.registry import GOSSIP, MEAN, shown_name
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.graphs.registry import AUTO
@@ -29,11 +29,8 @@ from hvd_gossip.utils.limits import RANGES, Replicas
 __all__ = [
     "Run",
     "data_differences",
-    "experiment_label",
-    "experiment_name",
     "has_diverged",
     "is_finished",
-    "position",
     "read",
     "read_all",
     "score",
@@ -57,7 +54,7 @@ MAX_COUNT = 10**18
 COUNTS = ("step", "bytes_per_step", "seconds")
 OPTIONAL_COUNTS = (
     "steps_taken", "inter_node_bytes_per_step", "neighbors_per_step", "modelled_seconds", "compute_seconds_per_step",
-    "communication_seconds_per_step", "norms_seconds_per_step", "group_size", "bits", "delayed_part",
+    "communication_seconds_per_step", "norms_seconds_per_step", "delayed_part",
 )  # fmt: skip
 
 
@@ -94,6 +91,25 @@ class Run:
         return experiment_file.outline(self.folder.parent)
 
     @property
+    def implementation(self) -> str | None:
+        """The name of its implementation in that experiment, or None."""
+        suffix = f"-n{self.config['n']}-s{self.config['seed']}"
+        return next((name for name in self.experiment.labels if self.folder.name.startswith(name + suffix)), None)
+
+    @property
+    def experiment_label(self) -> str | None:
+        """What that experiment calls its implementation in reports, or None."""
+        return self.implementation and self.experiment.labels[self.implementation]
+
+    @property
+    def method(self) -> Algorithm | None:
+        """The algorithm, or None for one that is not registered, such as a user's own without its extension."""
+        try:
+            return algorithm(self.config["algorithm"])
+        except ValueError:
+            return None
+
+    @property
     def is_modelled(self) -> bool:
         """Whether its times are those of a described machine; those of a simulation's host say nothing of it."""
         return bool(self.info.get("simulated")) or "modelled_seconds" in self.records[0]
@@ -108,12 +124,11 @@ class Run:
         """The traits of the algorithm as the run has recorded them, or else as its name implies."""
         if recorded := self.info.get("method"):
             return MethodTraits(*(recorded[trait] for trait in MethodTraits._fields))
-        try:
-            return MethodTraits.of(algorithm(self.config["algorithm"]))
-        except ValueError:
-            # A user's algorithm must not become the baseline by a guess. Only `adaptive_groups` stored "auto".
-            has_graph = self.config["graph"] != AUTO
-            return MethodTraits(centralized=False, has_graph=has_graph, chooses_groups=not has_graph)
+        if (method := self.method) is not None:
+            return MethodTraits.of(method)
+        # A user's algorithm must not become the baseline by a guess. Only `adaptive_groups` stored "auto".
+        has_graph = self.config["graph"] != AUTO
+        return MethodTraits(centralized=False, has_graph=has_graph, chooses_groups=not has_graph)
 
     @property
     def centralized(self) -> bool:
@@ -440,21 +455,3 @@ def has_huge_integer(value: object) -> bool:
     if isinstance(value, dict | list):
         return any(map(has_huge_integer, value.values() if isinstance(value, dict) else value))
     return isinstance(value, int) and abs(value) > MAX_COUNT
-
-
-def experiment_name(run: Run) -> str | None:
-    """Return the implementation's name in the experiment whose folder the run lies in, or None."""
-    suffix = f"-n{run.config['n']}-s{run.config['seed']}"
-    names = run.experiment.implementations
-    return next((name for name in names if run.folder.name.startswith(name + suffix)), None)
-
-
-def position(run: Run) -> int:
-    """Return the position of a run's implementation in its experiment, or 0 without one."""
-    name = experiment_name(run)
-    return run.experiment.implementations.index(name) if name else 0
-
-
-def experiment_label(run: Run) -> str | None:
-    """Return what the experiment in whose folder the run lies calls its implementation in reports, or None."""
-    return experiment_name(run) and run.experiment.labels[position(run)]

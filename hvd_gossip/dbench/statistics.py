@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.special
 
-__all__ = ["CONFIDENCE", "POWER", "ROUNDING", "Interval", "mean", "tau"]
+__all__ = ["CONFIDENCE", "POWER", "ROUNDING", "Interval", "deviation", "mean", "steady_median", "tau"]
 
 CONFIDENCE = 0.95
 POWER = 0.8
@@ -54,10 +54,19 @@ def mean(values: Sequence[float]) -> Interval:
     """
     center = float(np.mean(values))
     count = len(values)
-    if count < 2 or not math.isfinite(center):
-        return Interval(center, math.nan, math.nan)
-    half = float(scipy.special.stdtrit(count - 1, (1 + CONFIDENCE) / 2) * np.std(values, ddof=1) / math.sqrt(count))
+    half = float(scipy.special.stdtrit(count - 1, (1 + CONFIDENCE) / 2) * deviation(values) / math.sqrt(count))
     return Interval(center, center - half, center + half)
+
+
+def deviation(values: Sequence[float]) -> float:
+    """Return the standard deviation over seeds, or NaN where there is none."""
+    return float(np.std(values, ddof=1)) if len(values) > 1 and np.isfinite(values).all() else math.nan
+
+
+def steady_median(times: np.ndarray) -> float:
+    """Return the median of the known times of epochs. The first fills caches, and counts only if it is alone."""
+    known = times[np.isfinite(times)].tolist()
+    return float(np.median(known[1:] or known or [math.nan]))
 
 
 def tau(a: np.ndarray, b: np.ndarray) -> np.ndarray:

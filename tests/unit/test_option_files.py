@@ -149,7 +149,7 @@ def test_an_implementation_is_named_in_any_script(name):
     experiment = experiment_file.read(Path("a.yaml"))
     experiment_file.save(experiment, Path())
     assert run_specs(experiment)[0].name == f"{name}-n2-s1"
-    assert experiment_file.outline(Path()).implementations == (name,)
+    assert tuple(experiment_file.outline(Path()).labels) == (name,)
 
 
 @pytest.mark.filterwarnings("error::UserWarning")

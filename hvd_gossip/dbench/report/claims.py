@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step
 from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
-from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise, method_of
+from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise
 from hvd_gossip.dbench.report.panel import Panel, draw_band, side_by_side
 from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, quoted
 from hvd_gossip.dbench.runs import Run
@@ -98,7 +98,8 @@ def answers(data: ReportData) -> list[Claim]:
     """Return the claims for which there are runs. Those about a single scale use the largest one that has the runs."""
     scales = [comparable_groups(data, n) for n in data.scales]
     found = scale_claim(data, [plain_groups(groups) for groups in scales])
-    for answer in (neighbors_claim, dispersion_claim, ada_claims, random_ring_claims, gap_claim, delay_claims):
+    neighbors, dispersion, gap = (partial(trend_claim, quantity=quantity) for quantity in TRENDS)
+    for answer in (neighbors, dispersion, ada_claims, random_ring_claims, gap, delay_claims):
         claims = next(filter(None, (answer(data, groups) for groups in reversed(scales))), [])
         found += claims if len(claims) > 1 else [claim._replace(subject="") for claim in claims]
     return found
@@ -108,7 +109,7 @@ def can_show_trends(data: ReportData) -> bool:
     """Return whether a scale has enough runs of allreduce and of D-PSGD on given graphs to relate accuracy to them."""
 
     def counts(group: Group) -> bool:
-        is_dpsgd = type(method_of(group.runs[0])) is DPSGD and "next_neighbors" not in group.runs[0].records[0]
+        is_dpsgd = type(group.runs[0].method) is DPSGD and "next_neighbors" not in group.runs[0].records[0]
         return is_dpsgd or is_allreduce(group)
 
     scales = (connections.distinct(list(filter(counts, comparable_groups(data, n)))) for n in data.scales)
@@ -134,7 +135,7 @@ def is_allreduce(group: Group) -> bool:
 
 def algorithm_name(group: Group) -> str | None:
     """Return the name of a group's algorithm, or None for a user's own and for the momentum correction."""
-    method = method_of(group.runs[0])
+    method = group.runs[0].method
     if method is None or method.corrects_momentum:
         return None
     # A user's subclass inherits the name of its base class.
@@ -217,19 +218,6 @@ def rests_on_one(run: Run, effect: Estimate, without: list[tuple[Group, Estimate
     return f"The effect rests on {quoted(group.implementation)}; without it, it is {effect_text(run, rest)}. "
 
 
-def neighbors_claim(data: ReportData, groups: list[Group]) -> list[Claim]:
-    return trend_claim(data, plain_groups(groups), connections.NEIGHBORS)
-
-
-def dispersion_claim(data: ReportData, groups: list[Group]) -> list[Claim]:
-    # The replicas of an allreduce are equal, which a logarithmic scale cannot show.
-    return trend_claim(data, [group for group in plain_groups(groups) if not group.centralized], connections.GINI)
-
-
-def gap_claim(data: ReportData, groups: list[Group]) -> list[Claim]:
-    return trend_claim(data, plain_groups(groups), connections.GAP)
-
-
 TRENDS = {
     connections.NEIGHBORS: (DBENCH, "More neighbors give a better model", 1),
     connections.GINI: (DBENCH, "More dispersion gives a worse model", -1),
@@ -242,6 +230,8 @@ def trend_claim(data: ReportData, groups: list[Group], quantity: str) -> list[Cl
     """Fit a line to the final metric over the logarithm of a quantity."""
     paper, statement, direction = TRENDS[quantity]
     value, _ = connections.QUANTITIES[quantity]
+    # The replicas of an allreduce are equal, which a logarithmic scale cannot show.
+    groups = [group for group in plain_groups(groups) if not (group.centralized and quantity == connections.GINI)]
     places = {group.key: round(math.log2(mean), 9) for group in groups if (mean := group.mean(value)) > 0}
     groups = sorted((group for group in groups if group.key in places), key=lambda group: places[group.key])
     if len(groups) < MIN_POINTS or len(set(places.values())) < 2:
@@ -319,21 +309,26 @@ def first_allreduce(groups: list[Group]) -> Group | None:
     return next((group for group in groups if is_allreduce(group) and group.has_results), None)
 
 
+def describe_difference(comparison: final_scores.Comparison) -> str:
+    group, reference, difference, _ = comparison
+    run = group.runs[0]
+    return (
+        f"With {counted(group.n)}, the {run.metric} of {quoted(group.implementation)} differs from that of "
+        f"{quoted(reference.implementation)} by {effect_text(run, difference)}"
+    )
+
+
 def match_claim(data: ReportData, group: Group, baseline: Group, paper: str, statement: str, detail: str) -> Claim:
     """Answer the claim that a group loses no more than the margin to the baseline."""
     run = data.first_run
-    name = quoted(group.implementation)
     draw = partial(draw_curves, groups=[baseline, group])
     if not group.has_results:
-        evidence = f"With {counted(group.n)}, {name} diverged."
+        evidence = f"With {counted(group.n)}, {quoted(group.implementation)} diverged."
         tuning = [conditions.describe_tuning(data, [baseline, group])]
         return Claim(paper, statement, NOT_REPRODUCED, evidence, tuning, Estimate(math.nan), draw, group.implementation)
     comparison = final_scores.compare(data, group, baseline)
     gain = comparison.gain
-    evidence = (
-        f"With {counted(group.n)}, the {run.metric} of {name} differs from that of {quoted(baseline.implementation)} "
-        f"by {effect_text(run, comparison.difference)}"
-    )
+    evidence = describe_difference(comparison)
     verdict = INCONCLUSIVE
     if gain.interval.low > -comparison.margin:
         verdict = REPRODUCED
@@ -351,21 +346,17 @@ def random_ring_claims(data: ReportData, groups: list[Group]) -> list[Claim]:
     """Compare each random ring with a fixed one that has the same algorithm."""
     rings = [group for group in groups if group.has_results and algorithm_name(group) in ("dpsgd", "adpsgd")]
     fixed = {group.runs[0].config["algorithm"]: group for group in reversed(rings) if group.graph_name == "ring"}
-    run = data.first_run
     claims = []
     for group in rings:
         ring = fixed.get(group.runs[0].config["algorithm"])
         if ring is None or group.graph_name != "random_ring":
             continue
         comparison = final_scores.compare(data, group, ring)
-        evidence = (
-            f"With {counted(group.n)}, the {run.metric} of {quoted(group.implementation)} differs from that of "
-            f"{quoted(ring.implementation)} by {effect_text(run, comparison.difference)}."
-        )
         statement = "A random ring beats a fixed one"
         verdict = verdict_of(comparison.gain)
         limits = circumstances(data, [ring, group])
         draw = partial(draw_curves, groups=[ring, group])
+        evidence = f"{describe_difference(comparison)}."
         claim = Claim(SPECTRAL_GAP, statement, verdict, evidence, limits, comparison.difference, draw)
         claims.append(claim._replace(subject=group.implementation))
     return claims

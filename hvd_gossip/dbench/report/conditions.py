@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, Group, ReportData, choice_of, peak_learning_rate
 from hvd_gossip.dbench.report.phrases import listed, names_of
-from hvd_gossip.dbench.runs import Run, experiment_name
+from hvd_gossip.dbench.runs import Run
 from hvd_gossip.train import config as configuration
 
 __all__ = ["batch_size", "describe", "describe_tuning", "held_equal", "steps"]
@@ -38,7 +38,7 @@ def batch_size(run: Run) -> int | None:
 def held_equal(groups: Sequence[Group]) -> str:
     """Return what groups were given the same of: "epochs", "steps", "bytes", "time" or "nothing"."""
     runs = [run for group in groups for run in group.runs]
-    budgets = {(run.folder.parent, run.experiment.budget) if experiment_name(run) else None for run in runs}
+    budgets = {(run.folder.parent, run.experiment.budget) if run.implementation else None for run in runs}
     if len(budgets) == 1 and (found := budgets.pop()) and found[1] != "epochs":
         return found[1] + " on another machine" * (found[1] == "time" and any(run.info.get("retimed") for run in runs))
     return "epochs" if len({run.config["epochs"] for run in runs}) == 1 else "nothing"
@@ -107,7 +107,6 @@ def describe_rates(data: ReportData, groups: Sequence[Group]) -> str:
 def searched_runs(data: ReportData, group: Group) -> list[Run]:
     """Return the runs that have tried other learning rates for a group."""
     first = group.runs[0]
-    place = first.folder.parent, first.config["n"]
-    same = (run for run in data.untuned if (run.folder.parent, run.config["n"]) == place)
-    name = experiment_name(first)
-    return [run for run in same if experiment_name(run) == name and choice_of(run).rate != choice_of(first).rate]
+    place = first.folder.parent, first.implementation, first.config["n"]
+    same = (run for run in data.untuned if (run.folder.parent, run.implementation, run.config["n"]) == place)
+    return [run for run in same if choice_of(run).rate != choice_of(first).rate]

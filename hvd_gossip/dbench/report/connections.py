@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.report.dispersion import mean_dispersion
-from hvd_gossip.dbench.report.groups import Group, ReportData, method_of
+from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.graphs import schedule
@@ -37,7 +38,7 @@ def distinct(groups: list[Group]) -> list[Group]:
     def is_exact(run: Run) -> bool:
         if run.has_four_bits:
             return False
-        method = method_of(run)
+        method = run.method
         # With the other order, each replica applies its own gradient after the mean.
         is_plain = type(method) is DPSGD and method.order == "atc" and run.config["compression"] == "none"
         return run.centralized or (is_plain and bool((run.values("neighbors_per_step") == run.config["n"] - 1).all()))
@@ -46,33 +47,27 @@ def distinct(groups: list[Group]) -> list[Group]:
     return [group for group in groups if not any(group is repeated for repeated in exact[1:])]
 
 
-def has_neighbors(run: Run) -> bool:
-    """Return whether the replicas average in each step, unlike those of local SGD."""
-    return run.has_graph or run.is_gossip
-
-
 def neighbors(run: Run) -> float:
     """Return the neighbors that a replica receives from in a step, the mean over all steps; n - 1 for an allreduce."""
     if run.centralized:
         return float(run.config["n"] - 1)
-    if not has_neighbors(run):
+    if not (run.has_graph or run.is_gossip):
+        # The replicas of local SGD do not average in each step.
         return math.nan
     values = run.values("neighbors_per_step")
     return float(np.nanmean(values)) if np.isfinite(values).any() else math.nan
 
 
 def spectral_gap(run: Run) -> float:
-    """Return the spectral gap of a run's graph in the middle of the run; 1 for an allreduce."""
-    if run.centralized:
+    """Return the spectral gap of a run's graph in the middle of the run; 1 for a mean of all gradients."""
+    if run.centralized or isinstance(run.method, Gossip):
         return 1.0
-    if not has_neighbors(run):
+    if not run.has_graph:
         return math.nan
     # With groups of ranks the graph connects groups.
     n = run.config["n"] // int(run.config.get("group_size") or 1)
     middle = len(run.records) // 2
     degree = run.records[middle].get("neighbors_per_step")
-    if run.is_gossip:
-        return gap_of_groups(n, run.records[middle].get("group_size") or n)
     if run.config["graph"].startswith("ada_feedback") and degree is not None:
         # The degree was decided during training, so that only the records know it.
         return graph_gap(f"ring_lattice:k={round(degree)}" if degree < n - 1 else "complete", n, 0, 0)
@@ -80,11 +75,6 @@ def spectral_gap(run: Run) -> float:
         # A new instance of a user's adaptive schedule would give its first graph.
         return math.nan
     return graph_gap(run.config["graph"], n, run.config["seed"], middle)
-
-
-def gap_of_groups(n: int, size: float) -> float:
-    """Return the spectral gap of random groups of a size, which the partitions of `adaptive_groups` resemble."""
-    return 1 - math.sqrt((n / size - 1) / (n - 1)) if n > 1 else 1.0
 
 
 @lru_cache(maxsize=256)

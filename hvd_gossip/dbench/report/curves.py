@@ -120,8 +120,6 @@ def plot_feedback(data: ReportData) -> Panel:
     """Plot what gossip has measured and decided against the epoch, for the runs that have recorded it."""
     title = "Gain, excess loss and late steps"
     names = {"gain": "gain", "excess loss": "excess_loss", "late steps": "delayed_part"}
-    # Only runs of `adaptive_groups` have these.
-    names |= {"group size": "group_size", "bits": "bits"}
     measured = ReportData([group for group in data.groups if group.runs[0].records[0].keys() & names.values()])
     if not measured.groups:
         return Panel.empty("feedback")

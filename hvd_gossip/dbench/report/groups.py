@@ -14,20 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.dbench import runs as run_folders
 from hvd_gossip.dbench.modelled_time import on_machine
-from hvd_gossip.dbench.runs import (
-    Run,
-    data_differences,
-    experiment_label,
-    experiment_name,
-    position,
-    score,
-    validation_score,
-    version_labels,
-)
+from hvd_gossip.dbench.runs import Run, data_differences, score, validation_score, version_labels
 from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.dbench.settings import setting_in
 from hvd_gossip.dbench.tuning import Choice, best_choice, edge_notes
@@ -47,7 +37,6 @@ __all__ = [
     "is_tuning",
     "learning_rate",
     "load",
-    "method_of",
     "peak_learning_rate",
 ]
 
@@ -207,14 +196,6 @@ def final_noise(groups: Sequence[Group]) -> SeedNoise[Key]:
     return SeedNoise({group.key: group.metrics_by_seed() for group in groups if group.has_results})
 
 
-def method_of(run: Run) -> Algorithm | None:
-    """Return the algorithm of a run, or None for a user's own, whose code a report does not load."""
-    try:
-        return algorithm(run.config["algorithm"])
-    except ValueError:
-        return None
-
-
 def load(paths: Sequence[Path]) -> ReportData:
     """Read run folders, time them, and group their runs; folders that cannot be read are listed as missing.
 
@@ -255,7 +236,7 @@ def gather(
     groups, duplicates = drop_duplicates(group_runs(results))
     names = list(dict.fromkeys(group.implementation for group in groups))
     # The name of an implementation also stands for its label.
-    baseline = {experiment_name(group.runs[0]): group.implementation for group in groups}.get(baseline or "", baseline)
+    baseline = {group.runs[0].implementation: group.implementation for group in groups}.get(baseline or "", baseline)
     if baseline not in (None, *names):
         raise ValueError(f"--baseline must be one of {', '.join(map(repr, names))}, but got {baseline!r}")
     edges = edge_notes({(name, n): scores for (_, name, n), scores in tuning_scores(runs).items()})
@@ -266,6 +247,10 @@ def gather(
 
 def group_runs(runs: list[Run]) -> list[Group]:
     """Group runs by implementation and scale, with the implementations in the order of their experiment."""
+
+    def position(run: Run) -> int:
+        return list(run.experiment.labels).index(run.implementation) if run.implementation else 0
+
     named = list(zip(implementation_names(runs), runs, strict=True))
     order = sorted(named, key=lambda pair: position(pair[1]))
     numbers = {name: number for number, name in enumerate(dict.fromkeys(name for name, _ in order))}
@@ -328,7 +313,7 @@ def implementation_names(runs: list[Run]) -> list[str]:
     Runs of an experiment have the name that the experiment gives them; others are named by algorithm, graph and all
     options that differ between them.
     """
-    names = [experiment_label(run) for run in runs]
+    names = [run.experiment_label for run in runs]
     unnamed = [run for run, name in zip(runs, names, strict=True) if name is None]
     differing = naming_options(unnamed)
     options = [configuration.flat(run.config) for run in runs]
@@ -372,7 +357,7 @@ def label_at_any_scale(run: Run) -> str:
 
 def is_tuning(run: Run) -> bool:
     """Return whether an experiment has tried a learning rate by this run, on validation samples."""
-    return run.is_validated and experiment_name(run) is not None
+    return run.is_validated and run.implementation is not None
 
 
 def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
@@ -397,7 +382,7 @@ def tuning_scores(runs: list[Run]) -> dict[tuple[Path, str, int], dict[Choice, f
     """Return the score of each choice that was tried on validation samples, by experiment, implementation and scale."""
     scores: dict[tuple[Path, str, int], dict[Choice, float]] = {}
     for run in runs:
-        if run.is_validated and run.finished and (name := experiment_label(run)):
+        if run.is_validated and run.finished and (name := run.experiment_label):
             value = validation_score(run.records[-1], run.info["task"]["metric"], run.experiment.tune_by)
             scores.setdefault((run.folder.parent, name, run.config["n"]), {})[choice_of(run)] = value
     return scores
@@ -407,7 +392,7 @@ def outdone(runs: list[Run]) -> list[Run]:
     """Return the results of experiments with a choice that another one has beaten, then or when more were tried."""
     results: dict[tuple[Path, str, int], list[Run]] = {}
     for run in runs:
-        if (name := experiment_label(run)) and not run.is_validated:
+        if (name := run.experiment_label) and not run.is_validated:
             results.setdefault((run.folder.parent, name, run.config["n"]), []).append(run)
     scores, beaten = tuning_scores(runs), []
     for key, members in results.items():
@@ -428,7 +413,7 @@ def common_choice(runs: list[Run]) -> Choice:
 def choice_of(run: Run) -> Choice:
     """Return the learning rate and the setting that an experiment has given a run."""
     has_own_rate = re.search(r"-s\d+-l?r[-+.e\d]+($|@|-tuning)", run.folder.name)
-    setting = setting_in(run.folder) if experiment_name(run) else ""
+    setting = setting_in(run.folder) if run.implementation else ""
     # A recipe may fit its rate to the setting, and to the samples that validation leaves.
     return Choice(learning_rate(run) if has_own_rate or not setting else 0.0, setting)
 

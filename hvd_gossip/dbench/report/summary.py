@@ -18,7 +18,8 @@ from hvd_gossip.dbench.report.connections import gini
 from hvd_gossip.dbench.report.curves import MEGABYTES, costs_so_far
 from hvd_gossip.dbench.report.groups import Group, ReportData, choice_of, learning_rate, peak_learning_rate
 from hvd_gossip.dbench.report.time_to_target import arrivals, duration_of, seconds_to, target_at
-from hvd_gossip.dbench.runs import Run, experiment_label, validation_score
+from hvd_gossip.dbench.runs import Run, validation_score
+from hvd_gossip.dbench.statistics import deviation
 from hvd_gossip.utils.tables import Rows, without_empty_columns
 
 __all__ = ["numbers", "ranking", "run_rows", "seeds", "table"]
@@ -51,7 +52,7 @@ def run_rows(data: ReportData) -> Rows:
     """Return a row of numbers for each run; those that only served to choose learning rates come last."""
     targets = {n: target_at(data, n).value for n in data.scales}
     results = [run_row(group.implementation, run, targets[group.n]) for group in data.groups for run in group.runs]
-    return results + [run_row(experiment_label(run), run, math.nan) | {"tuning": 1} for run in data.untuned]
+    return results + [run_row(run.experiment_label, run, math.nan) | {"tuning": 1} for run in data.untuned]
 
 
 def run_row(implementation: str | None, run: Run, target: float) -> dict[str, object]:
@@ -158,11 +159,6 @@ def incidents(group: Group) -> dict[str, int]:
     )
     diverged = sum(run.diverged for run in group.runs)
     return {"unfinished": group.unfinished, "diverged": diverged, "ranks died": died, "replaced": replaced}
-
-
-def deviation(values: list[float]) -> float:
-    """Return the standard deviation over seeds, or NaN where there is none."""
-    return float(np.std(values, ddof=1)) if len(values) > 1 and np.isfinite(values).all() else math.nan
 
 
 def final_text(group: Group, suffix: str) -> str:

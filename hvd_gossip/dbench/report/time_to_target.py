@@ -13,7 +13,7 @@ from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise
 from hvd_gossip.dbench.report.phrases import names_of, quoted
 from hvd_gossip.dbench.runs import Run, data_differences, score
 from hvd_gossip.dbench.seed_noise import SeedNoise
-from hvd_gossip.dbench.statistics import Interval
+from hvd_gossip.dbench.statistics import Interval, deviation
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.utils.plotting import counted
 
@@ -108,9 +108,8 @@ def target_at(data: ReportData, n: int) -> Target:
         return named(usual, "the target of the task")
     first = min(groups, key=lambda group: (math.isnan(of_worst_seed(group)), group.implementation != data.baseline))
     # The baseline cannot miss its own worst result, while an equal implementation often would.
-    values = [best_value(member) for member in first.runs]
-    slack = SLACK * float(np.std(values, ddof=1)) if len(values) > 1 and np.isfinite(values).all() else 0.0
-    value = of_worst_seed(first) - (slack if run.higher_is_better else -slack)
+    slack = SLACK * float(np.nan_to_num(deviation([best_value(member) for member in first.runs])))
+    value = of_worst_seed(first) - first.sign * slack
     origin = f"the best value of {first.implementation}"
     if slack:
         origin = f"{SLACK} standard deviations worse than the worst seed of {first.implementation}"

@@ -10,7 +10,7 @@ from hvd_gossip.dbench.modelled_time import mean_times
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel, side_by_side
 from hvd_gossip.dbench.report.time_to_target import duration_of
-from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.statistics import steady_median
 from hvd_gossip.utils.plotting import COLORS, blank_figure, draw_curve, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
@@ -25,22 +25,14 @@ PARTS = {
 SUMS = ("steps", "exchanges", "compute_seconds", "wait_seconds", "exchange_seconds")
 
 
-def milliseconds(group: Group, entry: str) -> float:
-    """Return a part's median over epochs, the first one left out, and the mean over seeds; NaN if not recorded."""
-
-    def median(run: Run) -> float:
-        values = run.values(entry)
-        values = values[1:] if len(values) > 1 else values
-        return float(np.median(values)) if np.isfinite(values).all() else math.nan
-
-    return 1e3 * float(np.mean([median(run) for run in group.runs]))
-
-
 def parts_of_step(group: Group) -> dict[str, float]:
     """Return the milliseconds of each part of a step."""
     if not group.runs[0].is_modelled:
-        return {name: milliseconds(group, entry) for name, entry in PARTS.items()}
-    step = float(np.mean([duration_of(run) / run.values("step")[-1] for run in group.runs]))
+        return {
+            name: 1e3 * float(np.mean([steady_median(run.values(entry)) for run in group.runs]))
+            for name, entry in PARTS.items()
+        }
+    step = group.mean(lambda run: duration_of(run) / run.values("step")[-1])
     try:
         # Asynchronous replicas that are quick take more of the steps.
         compute = min(step, float(mean_times(group.runs[0]).mean()))

@@ -41,8 +41,8 @@ STEP_OPTIONS: dict[str, Any] = {
     "memory_bandwidth": MEMORY_BANDWIDTH,
 }  # fmt: skip
 """Options of the ranking by steps alone, with their defaults."""
-METHOD_OPTIONS = {"algorithm": "dpsgd", "compression": "none", "overlap": False, "group_size": None}
-"""Options of a run that belong to its method, with their defaults."""
+METHOD_OPTIONS = ("algorithm", "overlap", "group_size", "fit_to_link", "extension")
+"""Options of a run that belong to its method if they are set. Without its algorithm, a graph would run gossip."""
 
 
 def run(arguments: Any) -> None:
@@ -122,10 +122,14 @@ def rank_by_time(arguments: Any, data: ReportData) -> None:
 
 def options_of(run: Run) -> str:
     """Return the options of `hvd-gossip train` that make up the method of a run."""
+    from hvd_gossip.algorithms.allreduce import MeanGradients
     from hvd_gossip.dbench.experiment import to_arguments
 
     options = {"graph": run.config["graph"]} if run.has_graph else {}
-    options |= {name: run.config[name] for name, default in METHOD_OPTIONS.items() if run.config[name] != default}
+    options |= {name: run.config[name] for name in METHOD_OPTIONS if run.config.get(name)}
+    # Only the mean and gossip compress unless they are told otherwise.
+    if run.config["compression"] not in ("auto", "none") or isinstance(run.method, MeanGradients):
+        options["compression"] = run.config["compression"]
     if (sharding := run.config["data"]["sharding"]) != "static":
         options["data.sharding"] = sharding
     return shlex.join(to_arguments(options))

@@ -130,6 +130,24 @@ def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
     assert "--graph ring" in methods and "--graph torus" in methods
 
 
+@pytest.mark.parametrize(
+    ("config", "expected"),
+    [
+        ({"algorithm": "dpsgd", "compression": "none"}, "--graph ring --algorithm dpsgd"),
+        ({"algorithm": "dpsgd", "fit_to_link": True}, "--graph ring --algorithm dpsgd --fit_to_link true"),
+        ({"algorithm": "gossip", "graph": "auto", "compression": "none"}, "--algorithm gossip --compression none"),
+    ],
+)
+def test_recommend_names_the_method_that_has_won(tmp_path, capsys, config, expected):
+    write_run(tmp_path / "winner", **config)
+    write_run(tmp_path / "loser", (0.1, 0.2), graph="torus")
+    for seed, (good, bad) in enumerate(((0.91, 0.21), (0.92, 0.19)), start=7):
+        write_run(tmp_path / f"winner{seed}", (0.8, good), seed=seed, **config)
+        write_run(tmp_path / f"loser{seed}", (0.1, bad), seed=seed, graph="torus")
+    main(["recommend", "--runs", str(tmp_path)])
+    assert capsys.readouterr().out.endswith(f"best for 4 replicas: add {expected} to hvd-gossip train\n")
+
+
 def test_a_clear_lead_has_one(tmp_path):
     answer = study(tmp_path, {"ring": (5, 10.1, 15), "torus": (1, 2, 3.01)})
     assert answer.startswith("With 4 replicas, 'dpsgd, torus' reaches accuracy 85 % (the target of the task) soonest")

@@ -16,6 +16,7 @@ from hvd_gossip.dbench.statistics import steady_median
 from hvd_gossip.utils.plotting import (
     draw_curve,
     label_axis,
+    leave_out_explosions,
     legend,
     new_figure,
     save,
@@ -159,6 +160,8 @@ def draw_panels(axes: Any, runs: list[Run], names: list[str], x: str) -> None:
             draw_curve(axis, index, name, places[shown], values[shown], band)
             if logarithmic and (values[shown] > 0).any():
                 axis.set_yscale("log")
+        if logarithmic or not any(run.higher_is_better for run in runs):
+            leave_out_explosions([axis])
         axis.set_title(title.format(metric))
         label_axis(axis, "", x.replace("modelled_seconds", "modelled time (s)"))
 

@@ -66,7 +66,9 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             clock_model(run)
         elapsed, remarks = model_times(run)
         if is_recorded and None in elapsed:
-            notes.append(f"{run.label}: its recorded times hide only a tenth of an overlapped exchange")
+            notes.append(
+                f"{run.experiment_label or run.label}: its recorded times hide only a tenth of an overlapped exchange"
+            )
             timed.append(run)
             continue
         notes += remarks
@@ -90,14 +92,14 @@ def may_overlap(run: Run) -> bool:
 def model_times(run: Run) -> tuple[Sequence[float | None], list[str]]:
     """Return the seconds until the end of each epoch on the run's clock, or None for each, and notes on them."""
     # A user's own algorithm may be unknown here, and its runs are then named by their spec string.
-    name = run.config["algorithm"]
+    name = run.experiment_label or run.config["algorithm"]
     try:
         if run.config["failures"]:
             raise ValueError("the clock does not model failures")
-        if is_adaptive_groups(name):
+        if is_adaptive_groups(run.config["algorithm"]):
             raise ValueError("this method no longer exists")
         config = timed_options(run)
-        name = run.label
+        name = run.experiment_label or run.label
         if not (parameters := run.info.get("parameters")):
             raise ValueError("the size of its model is not recorded")
         costs = step_costs(config, parameters, int(run.steps[0]), run.records)

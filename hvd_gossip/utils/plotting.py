@@ -9,6 +9,7 @@ import io
 import math
 import os
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -33,6 +34,7 @@ __all__ = [
     "keep_text",
     "label_axis",
     "labeled",
+    "leave_out_explosions",
     "legend",
     "new_figure",
     "save",
@@ -53,6 +55,8 @@ AXES_WIDTH = 3.8
 AXES_HEIGHT = 2.5
 BELOW = 0.5
 """Inches: the size of one plot of a grid, and the space for its horizontal labels."""
+EXPLOSION = 4
+"""A curve has exploded if its peak is this many times the median peak, or the cube of it on a logarithmic axis."""
 UNLABELED = re.compile(r"_child\d+|_nolegend_|")
 """What matplotlib calls the curves that were given no label."""
 
@@ -178,6 +182,20 @@ def plain_log_ticks(direction: Any) -> None:
         direction.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 5 * low else MaxNLocator(3))
     else:
         direction.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 10 * low else (1, 1.5, 2, 3, 4, 5, 7)))
+
+
+def leave_out_explosions(axes: Sequence[Any]) -> None:
+    """Let curves that end far above the typical one leave the top of some plots, which share their vertical axis."""
+    curves = [line.get_ydata() for axis in axes for line in axis.lines if len(line.get_ydata())]
+    is_logarithmic = axes[0].get_yscale() == "log"
+    if len(curves) < 2:
+        return
+    peaks = sorted(map(max, curves))
+    limit = peaks[(len(peaks) - 1) // 2] * (EXPLOSION**3 if is_logarithmic else EXPLOSION)
+    if 0 < limit < peaks[-1]:
+        low = min(map(min, curves))
+        high = max(peak for peak in peaks if peak <= limit)
+        axes[0].set_ylim((low / 1.5, high * 1.5) if is_logarithmic else (low - (high - low) / 20, high * 1.1))
 
 
 def whole_ticks(axis: Any) -> None:

@@ -83,14 +83,18 @@ def print_table(table: Table, screen: Console | None = None) -> None:
         screen: where it is printed (default: standard output).
     """
     screen = screen or Console(force_terminal=is_terminal(), width=None if is_terminal() else FILE_WIDTH)
-    rows = range(table.row_count)
     if fits(table, screen):
         screen.print(table)
         return
-    whole = exchanged(table, rows)
     screen.print(*filter(None, (table.title, table.caption)), sep="\n", highlight=False)
-    for part in [whole] if fits(whole, screen) else [exchanged(table, [row]) for row in rows]:
-        screen.print(part)
+    parts: list[list[int]] = []
+    for row in range(table.row_count):
+        if parts and fits(exchanged(table, [*parts[-1], row]), screen):
+            parts[-1].append(row)
+        else:
+            parts.append([row])
+    for rows in parts:
+        screen.print(exchanged(table, rows))
 
 
 def fits(table: Table, screen: Console) -> bool:

@@ -25,6 +25,13 @@ def test_nothing_of_a_table_is_cut_off(width: int) -> None:
         assert word in text
 
 
+def test_a_table_that_is_too_wide_has_as_many_rows_side_by_side_as_fit() -> None:
+    rows = [{f"heading {column}": f"row {row}" for column in range(10)} for row in range(12)]
+    file = io.StringIO()
+    print_table(terminal_table(rows), Console(width=62, file=file))
+    assert [line.count("row") for line in file.getvalue().splitlines() if "heading 0" in line] == [7, 5]
+
+
 @pytest.mark.parametrize("width", [35, 180])
 @pytest.mark.parametrize("name", ["a[ring].edges", "[/b]", "a:star:b", "a\x1b[2J", "caf\udce9"])
 def test_names_are_shown_as_they_are(name: str, width: int) -> None:

@@ -7,7 +7,9 @@ import pytest
 from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.cli.main import main
+from hvd_gossip.dbench import compare
 from hvd_gossip.dbench.report import conditions, curves, final_scores, groups, page, time_to_target
+from hvd_gossip.utils.plotting import blank_figure
 
 pytestmark = pytest.mark.slow
 
@@ -73,6 +75,19 @@ def test_a_diverging_curve_leaves_the_plot(tmp_path):
     axes = curves.plot_epochs(groups.load([folder])).figure.axes
     tops = {axis.get_ylabel(): axis.get_ylim()[1] for axis in axes}
     assert 1 < tops["training loss"] < 2 and 0.1 < tops["consensus distance"] < 0.2
+    axes = blank_figure(9, 3).subplots(1, 3)
+    compare.draw_panels(axes, groups.load([folder]).runs, list("abc"), "epoch")
+    assert 1 < axes[1].get_ylim()[1] < 2 and 0.1 < axes[2].get_ylim()[1] < 0.2
+
+
+def test_the_fastest_method_is_not_named_without_saying_that_its_shards_differ(tmp_path):
+    folder = write_experiment(tmp_path / "runs", implementations={"a": {}, "b": {}, "iid": {"label": "Even"}})
+    for name, dirichlet in (("a", 0.1), ("b", 0.1), ("iid", None)):
+        write_run(folder / f"{name}-n4-s1", seed=1, data={"dirichlet": dirichlet})
+    data = groups.load([folder])
+    assert time_to_target.sentences(data)[0].endswith("These runs also differ in data.dirichlet (Even).")
+    assert "its own non-IID shard" in curves.plot_epochs(data).caption
+    assert compare.labels(data.runs)[-1] == "Even: dpsgd, ring"
 
 
 @pytest.mark.parametrize("graphs", [("ring",), ("ring", "star", "exponential")])

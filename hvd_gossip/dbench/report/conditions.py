@@ -10,7 +10,7 @@ from hvd_gossip.dbench.report.phrases import listed, names_of
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.train import config as configuration
 
-__all__ = ["batch_size", "describe", "describe_tuning", "held_equal", "steps"]
+__all__ = ["batch_size", "describe", "describe_tuning", "differing_options", "held_equal", "steps"]
 
 METHOD_OPTIONS = ("graph", "algorithm", "allreduce_backend", "compression", "group_size", "fit_to_link")
 """Options that make up the methods that are compared."""

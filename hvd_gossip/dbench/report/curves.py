@@ -9,16 +9,9 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import (
-    Panel,
-    curve_rows,
-    draw_band,
-    is_unbounded,
-    leave_out_explosions,
-    plot_by_scale,
-)
+from hvd_gossip.dbench.report.panel import Panel, curve_rows, draw_band, is_unbounded, plot_by_scale
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import grid, label_axis, legend
+from hvd_gossip.utils.plotting import grid, label_axis, leave_out_explosions, legend
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs", "plot_feedback", "plot_neighbors"]
@@ -42,7 +35,15 @@ def plot_epochs(data: ReportData) -> Panel:
         f"Test {data.first_run.metric} after each epoch. {BAND} The consensus distance is omitted where the replicas "
         "are identical."
     )
+    caption += describe_loss(data)
     return Panel("learning_curves", "Learning curves", caption, figure, rows)
+
+
+def describe_loss(data: ReportData) -> str:
+    """Return a warning about the training loss if any run has non-IID data."""
+    if not any(run.config.get("data", {}).get("dirichlet") for run in data.runs):
+        return ""
+    return " The training loss is that of each replica on its own non-IID shard, which it may fit by drifting away."
 
 
 def costs_so_far(run: Run) -> dict[str, np.ndarray]:
@@ -85,6 +86,7 @@ def plot_costs(data: ReportData) -> Panel:
     )
     if MODELLED_TIME in names:
         caption += " Modeled time is the training time on the machine that the --clock options describe."
+        caption += describe_loss(data)
     return Panel("budgets", "Cost of learning", caption, figure, rows)
 
 
@@ -147,8 +149,15 @@ def decisions(data: ReportData) -> Rows:
                 if (k := record.get("next_neighbors")) is not None and k != previous:
                     rows.append(
                         {"implementation": group.implementation, "n": group.n, "seed": run.config["seed"],
-                         "after epoch": record["epoch"], "neighbors": k, "measured": record.get("measured"),
+                         "after epoch": record["epoch"], "neighbors": k, "measured": rounded(record.get("measured")),
                          "reason": record.get("reason", "")}
                     )  # fmt: skip
                     previous = k
     return rows
+
+
+def rounded(measured: object) -> object:
+    """Return a measurement, or several by name, with three digits."""
+    if isinstance(measured, dict):
+        return ", ".join(f"{name} {rounded(value)}" for name, value in measured.items())
+    return float(f"{measured:.3g}") if isinstance(measured, float) else measured

@@ -10,16 +10,14 @@ import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whole_ticks
+from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, leave_out_explosions, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Panel", "curve_rows", "draw_band", "is_unbounded", "leave_out_explosions", "plot_by_scale", "side_by_side"]
+__all__ = ["Panel", "curve_rows", "draw_band", "is_unbounded", "plot_by_scale", "side_by_side"]
 
-EXPLOSION = 4
-"""A curve has exploded if its peak is this many times the median peak, or the cube of it on a logarithmic axis."""
 Line = tuple[str, Callable[[Run], np.ndarray], str]
 """A quantity with its name, a run's values of shape [epochs], and the scale of its axis, linear or log."""
 
@@ -101,20 +99,6 @@ def is_unbounded(data: ReportData, name: str) -> bool:
     """Return whether the quantity with this name grows without limit in a run that diverges."""
     run = data.first_run
     return name in ("training loss", "consensus distance") or (name.startswith(run.metric) and not run.higher_is_better)
-
-
-def leave_out_explosions(axes: Sequence[Any]) -> None:
-    """Let curves that end far above the typical one leave the top of some plots, which share their vertical axis."""
-    curves = [np.asarray(line.get_ydata()) for axis in axes for line in axis.lines if len(line.get_ydata())]
-    is_logarithmic = axes[0].get_yscale() == "log"
-    if len(curves) < 2:
-        return
-    peaks = np.sort([curve.max() for curve in curves])
-    limit = peaks[(len(peaks) - 1) // 2] * (EXPLOSION**3 if is_logarithmic else EXPLOSION)
-    if 0 < limit < peaks[-1]:
-        low = min(curve.min() for curve in curves)
-        high = peaks[peaks <= limit][-1]
-        axes[0].set_ylim((low / 1.5, high * 1.5) if is_logarithmic else (low - (high - low) / 20, high * 1.1))
 
 
 def draw_band(axis: Any, group: Group, values: np.ndarray, x: np.ndarray | None = None) -> None:

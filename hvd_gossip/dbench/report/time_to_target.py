@@ -9,8 +9,9 @@ import numpy as np
 
 from hvd_gossip.dbench.compare import format_seconds
 from hvd_gossip.dbench.modelled_time import describe_machine
+from hvd_gossip.dbench.report.conditions import differing_options
 from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise
-from hvd_gossip.dbench.report.phrases import names_of, quoted
+from hvd_gossip.dbench.report.phrases import listed, names_of, quoted
 from hvd_gossip.dbench.runs import Run, data_differences, score
 from hvd_gossip.dbench.seed_noise import SeedNoise
 from hvd_gossip.dbench.statistics import Interval, deviation
@@ -227,6 +228,9 @@ def caveats(ranked: list[Arrival]) -> list[str]:
         found.append("Not all runs are finished")
     if data_differences([run for arrival in ranked for run in arrival.group.runs]):
         found.append("The runs were trained on different data")
+    differing = differing_options([arrival.group for arrival in ranked])
+    if shards := [text for text in differing if text.startswith(("data.dirichlet", "data.fraction"))]:
+        found.append(f"These runs also differ in {listed(shards)}")
     return found
 
 

@@ -45,7 +45,10 @@ def parts_of_step(group: Group) -> dict[str, float]:
 def plot_step(data: ReportData) -> Panel:
     """Plot the parts of a step as a bar for each implementation and scale."""
     times = [parts_of_step(group) for group in data.groups]
-    labels = [f"{group.implementation}, n = {group.n:,}" for group in data.groups]
+    labels = [
+        f"{group.implementation}, n = {group.n:,}" + ": no time" * all(map(math.isnan, parts.values()))
+        for group, parts in zip(data.groups, times, strict=True)
+    ]
     figure = blank_figure(9.5, 0.27 * len(labels) + 1.6)
     axis, left = figure.subplots(), np.zeros(len(labels))
     for number, name in enumerate(times[0]):

@@ -66,9 +66,8 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             clock_model(run)
         elapsed, remarks = model_times(run)
         if is_recorded and None in elapsed:
-            notes.append(
-                f"{run.experiment_label or run.label}: its recorded times hide only a tenth of an overlapped exchange"
-            )
+            name = run.experiment_label or run.label
+            notes.append(f"{name}: its recorded times hide only a tenth of an overlapped exchange")
             timed.append(run)
             continue
         notes += remarks

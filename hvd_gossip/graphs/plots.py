@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -13,12 +13,9 @@ from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice
 from hvd_gossip.graphs.analysis.summary import Description
 from hvd_gossip.graphs.schedules import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.utils.plotting import COLORS, add_legend, counted, keep_text, labeled, new_figure, save, style
+from hvd_gossip.utils.plotting import COLORS, add_legend, counted, labeled, new_figure, save, style
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-__all__ = ["draw_topology", "plot_consensus", "plot_recommendation", "topology_figure"]
+__all__ = ["draw_topology", "plot_consensus", "plot_recommendation"]
 
 MAX_CIRCLE_REPLICAS = 400
 """Larger graphs are not drawn on a circle, and their matrix is reduced to so many cells on each side."""
@@ -33,7 +30,7 @@ def draw_topology(topology: Topology, path: str | Path) -> Path:
     """Save a PNG image that shows a graph in a circular layout next to its mixing matrix W.
 
     Args:
-        topology: the graph.
+        topology: the graph. With more than 400 replicas, only the matrix is drawn.
         path: the path of the PNG file. Missing directories are created.
 
     Returns:
@@ -42,19 +39,7 @@ def draw_topology(topology: Topology, path: str | Path) -> Path:
     Raises:
         ValueError: the name does not end in .png, the file cannot be written, or W has too many weights.
     """
-    return save(topology_figure(topology, Path(path)), Path(path))
-
-
-def topology_figure(topology: Topology, path: Path = Path("graph.png")) -> Figure:
-    """Return a figure of a graph on a circle, whose edges are shaded by weight, beside its matrix W.
-
-    Args:
-        topology: the graph. With more than 400 replicas the matrix alone is drawn.
-        path: the PNG file that the figure will be saved to, if any.
-
-    Raises:
-        ValueError: the name does not end in .png, or W has too many weights.
-    """
+    path = Path(path)
     has_circle = topology.n <= MAX_CIRCLE_REPLICAS
     matrix = topology.full_matrix()
     figure = new_figure(path, 12.5 if has_circle else 7, 6.2)
@@ -68,7 +53,7 @@ def topology_figure(topology: Topology, path: Path = Path("graph.png")) -> Figur
     kind = "symmetric" if topology.symmetric else "W not symmetric" if has_both_directions else "directed"
     degree = f"{high}" if low == high else f"{low} to {high}"
     figure.suptitle(f"{topology.name}: {counted(topology.n)}, degree {degree}, {kind}", fontweight="bold")
-    return keep_text(figure)
+    return save(figure, path)
 
 
 def _draw_circle(axis: Any, topology: Topology) -> None:

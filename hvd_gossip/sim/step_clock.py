@@ -16,11 +16,10 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.cost import (
+    allreduce_seconds,
     edge_cost,
     group_cost,
-    ring_allreduce_cost,
     staged_mean_seconds,
-    tree_allreduce_cost,
 )
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.step_time import FORWARD_PART
@@ -173,8 +172,8 @@ class StepClock:
 
     def allreduce(self, nbytes: float) -> None:
         """Wait for all replicas and their allreduce, over a ring or a tree, whichever is faster."""
-        costs = (cost(len(self.times), nbytes, self._machine, 1) for cost in (ring_allreduce_cost, tree_allreduce_cost))
-        self._end_average(np.full_like(self._averaged, self._averaged.max()), min(cost.seconds for cost in costs))
+        seconds = allreduce_seconds(len(self.times), nbytes, self._machine, 1)
+        self._end_average(np.full_like(self._averaged, self._averaged.max()), seconds)
 
     def packed_mean(self, nbytes: float) -> None:
         """Wait for all replicas and the mean of their packed vectors."""

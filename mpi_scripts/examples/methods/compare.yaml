@@ -29,6 +29,7 @@ options:
   task: mpi_scripts/examples/methods/digits_task.py
   epochs: 20
   data: {batch_size: 8, dirichlet: 0.05}
+  clock: {compute_time: "constant:seconds=0.1"}
   evaluate: averaged
   keep_checkpoints: 0
   merge: false

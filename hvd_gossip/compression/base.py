@@ -73,12 +73,15 @@ class Compressor(ABC):
 
         Raises:
             ValueError: x is not a contiguous vector on the CPU, its dtype is not supported, or the seed is not an
-                integer of at least 0.
+                integer of at least 0. Or `_encode` does not return as many bytes as `_nbytes` says.
         """
         check_vector(x)
         # Compressors that draw no random numbers check it too, so that one can be exchanged for another.
         check_integer("seed", seed, 0)
-        return self._encode(as_real(x.detach()), seed) if len(x) else empty_bytes(0)
+        payload = self._encode(as_real(x.detach()), seed) if len(x) else empty_bytes(0)
+        if not self._is_built_in:
+            self._check_payload(payload, x)
+        return payload
 
     def decode(self, payload: Tensor, out: Tensor, seed: int) -> Tensor:
         """Write C(x) to `out`, and return `out`.
@@ -90,7 +93,7 @@ class Compressor(ABC):
 
         Raises:
             ValueError: `out` is not a contiguous vector on the CPU, its dtype is not supported, or the size of the
-                payload does not match it.
+                payload does not match it. Or `_decode` does not fill `out`.
         """
         check_vector(out)
         nbytes = self.nbytes(len(out), out.dtype)
@@ -101,8 +104,37 @@ class Compressor(ABC):
                 "vector."
             )
         if len(out):
-            self._decode(payload, as_real(out.detach()), seed)
+            decode = self._decode if self._is_built_in else self._decode_and_check
+            decode(payload, as_real(out.detach()), seed)
         return out
+
+    @property
+    def _is_built_in(self) -> bool:
+        return type(self).__module__.startswith(f"{__package__}.")
+
+    def _check_payload(self, payload: Tensor, x: Tensor) -> None:
+        """Raise a ValueError if the payload of x is not what `_nbytes` has announced."""
+        nbytes = self.nbytes(len(x), x.dtype)
+        if payload.dtype != torch.uint8 or tuple(payload.shape) != (nbytes,):
+            raise ValueError(
+                f"The `_nbytes` of compressor {type(self).__name__} returned {nbytes} for {len(x)} entries of "
+                f"{x.dtype}, but its `_encode` returned a tensor of shape {tuple(payload.shape)} and {payload.dtype}. "
+                "It must return a uint8 vector of that many bytes."
+            )
+
+    def _decode_and_check(self, payload: Tensor, out: Tensor, seed: int) -> None:
+        """Call `_decode`, and raise a ValueError if the result depends on what `out` held before."""
+        self._decode(payload, out.fill_(torch.nan), seed)
+        if all_finite(out):
+            return
+        # A NaN that comes from the payload appears again.
+        is_nan = out.isnan()
+        self._decode(payload, out.zero_(), seed)
+        if not torch.equal(out.isnan(), is_nan):
+            raise ValueError(
+                f"The `_decode` of compressor {type(self).__name__} does not fill `out`, which is uninitialized. Write "
+                "every entry in place, for example by calling out.zero_() first."
+            )
 
     @abstractmethod
     def _nbytes(self, length: int, dtype: torch.dtype) -> int:
@@ -114,7 +146,7 @@ class Compressor(ABC):
 
     @abstractmethod
     def _decode(self, payload: Tensor, out: Tensor, seed: int) -> None:
-        """Write C(x) to a real vector."""
+        """Write C(x) to all entries of a real vector, which is uninitialized."""
 
 
 def check_dtype(dtype: torch.dtype) -> None:

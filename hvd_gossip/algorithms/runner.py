@@ -11,7 +11,7 @@ from typing import Any, cast
 from torch import Tensor
 
 from hvd_gossip.algorithms.allreduce import MeanGradients
-from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State, is_built_in
+from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, is_built_in
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import Method, stored_name
@@ -19,12 +19,14 @@ from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
+from hvd_gossip.algorithms.step_checks import take_step, transform_gradient
+from hvd_gossip.algorithms.trial import check_resumption
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["ConstantFeedback", "Runner", "prepare_schedule", "take_step"]
+__all__ = ["ConstantFeedback", "Runner", "prepare_schedule"]
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,8 @@ class Runner(ABC):
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
         self.requested_algorithm = algorithm
         self.algorithm = algorithm if mixer.size > 1 else Solo()
+        if not (is_built_in(self.algorithm) or self.algorithm.asynchronous):
+            check_resumption(self.algorithm)
         self.mixer = mixer
         self.step_count = 0
         self.epoch = 0
@@ -129,9 +133,7 @@ class Runner(ABC):
         local = LocalOptimizer(lambda: None, self.step_count, self.learning_rates, self.state_tensors)
         local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards)
         state = self._state
-        new_state = self.algorithm.transform_gradient(self.buffers, g, local, self.algorithm_mixer, state.value)
-        # The method changes the state's tensors in place, so it is easy to forget to return it.
-        state.value = state.value if new_state is None else new_state
+        state.value = transform_gradient(self.algorithm, self.buffers, g, local, self.algorithm_mixer, state.value)
 
     def finish_step(self, update: Callable[[], None]) -> None:
         """Run the algorithm's `step`, which updates and averages. `update` applies the local optimizers' own steps."""
@@ -160,7 +162,7 @@ class Runner(ABC):
                 f"Algorithm {self.algorithm.name!r} reads local.gradients, so it must declare "
                 "capabilities = Capabilities(uses_gradient=True)."
             )
-        return self._flat_gradients
+        return list(self._flat_gradients)
 
     def _add_shards(self, values: Tensor) -> None:  # noqa: B027
         """Sum some values in place over the ranks that hold this replica."""
@@ -211,14 +213,6 @@ class Runner(ABC):
         self.step_count = int(state.get("step_count", 0))
         self.epoch = int(state.get("epoch", 0))
         self.reset_state(state.get("algorithm"))
-
-
-def take_step(algorithm: Algorithm, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-    """Return the result of an algorithm's `step`, after checking that it has not lost the state."""
-    new_state = algorithm.step(x, local, mixer, state)
-    if new_state is None and state is not None:
-        raise ValueError(f"The `step` of algorithm {algorithm.name!r} returned None. Return its new state.")
-    return new_state
 
 
 def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: int) -> Schedule:

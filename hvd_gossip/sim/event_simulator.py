@@ -13,6 +13,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import LocalOptimizer
 from hvd_gossip.algorithms.adpsgd import ADPSGD, decayed_for
+from hvd_gossip.algorithms.step_checks import take_step
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.partners import MAX_ROUNDS_LATE, Partners, rounds_of_step
 from hvd_gossip.graphs.analysis.machine import Machine
@@ -199,7 +200,7 @@ class EventSimulator:
         elapsed = (staleness + 1) / self.sim.n if self.method.has_global_momentum else 1.0
         with decayed_for(self.sim.optimizer, elapsed):
             local = LocalOptimizer(partial(self.sim.optimizers.update_block, rank, self.sim.gain_loop), step)
-            self.sim.algorithm.step(x, local, self._mixer, None)
+            take_step(self.sim.algorithm, x, local, self._mixer, None)
         self.pace.count_step(rank, staleness)
         self.steps[rank] += 1
         if self.sim.gain_loop and self.steps.sum() % self.sim.n == 0:

@@ -14,10 +14,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
-from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
-from hvd_gossip.algorithms.runner import take_step
+from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.trial import take_trial_step
 from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer
+from hvd_gossip.utils.seeding import seeded
 
 __all__ = ["check_independence"]
 
@@ -27,7 +27,6 @@ BUDGET = 1 << 24
 """The number of values that the steps of a trial may process, if there are more than `MIN_STEPS`."""
 REPLICA_COST = 4096
 """Compressors handle each replica separately, which takes as long as this many values."""
-RATE = 0.1
 SCALES = (1e-3, 1e3)
 """The other replicas are first much smaller and then much larger, so that they cross any threshold."""
 
@@ -109,7 +108,7 @@ def check_independence(algorithm: Algorithm, mixer: Mixer, like: Buffers) -> Non
     devices = list({buffer.device for buffer in like if buffer.is_cuda})
     for scale in SCALES:
         # Both trials start from the same state of the generators, and leave it as it is.
-        with torch.random.fork_rng(devices):
+        with torch.random.fork_rng(devices), seeded(0):
             take_steps(copy.deepcopy(algorithm), repeating, partial(draw, like, scale), steps)
         repeating.rewind()
     if not repeating.is_independent:
@@ -132,19 +131,6 @@ def take_steps(algorithm: Algorithm, mixer: RepeatingMixer, draw: Callable[[], B
     """Take steps of SGD with random gradients."""
     x = draw()
     state = algorithm.init(x)
-
-    def update(g: Buffers) -> None:
-        torch._foreach_add_(list(x), list(g), alpha=-RATE)
-
-    def rates() -> LearningRates:
-        return [RATE] * len(x)
-
     for step in range(steps):
-        g = draw()
-        local = LocalOptimizer(
-            partial(update, g), step, rates, correction=MomentumCorrection(), gradients=partial(list, g)
-        )
-        mixer.set_round(algorithm.round_of(step), 0)
-        state = algorithm.transform_gradient(x, g, local, mixer, state) or state
-        state = take_step(algorithm, x, local, mixer, state)
+        state = take_trial_step(algorithm, x, draw(), mixer, state, step)
         mixer.compare(x)

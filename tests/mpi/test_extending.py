@@ -7,6 +7,7 @@ import copy
 import pytest
 import torch
 from extending import registered
+from mistaken_methods import MISTAKES, Caching, Plain
 
 from hvd_gossip import graphs, torch as hvd
 from hvd_gossip.algorithms import Algorithm
@@ -125,6 +126,24 @@ def test_options_that_single_messages_would_ignore_are_refused(here, options, me
     optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), graph="ring", algorithm=Gathering(), **options)
     with pytest.raises(ValueError, match=message):
         train(model, optimizer, batches(1))
+
+
+def trained_with(algorithm):
+    model = new_model()
+    train(model, hvd.DistributedOptimizer(sgd(model.parameters()), graph="ring", algorithm=algorithm), batches(3))
+    return model
+
+
+@pytest.mark.ranks(2, 4, reason="a single rank takes plain steps")
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_typical_mistake_is_named(here, mistake):
+    build, message = MISTAKES[mistake]
+    with pytest.raises(ValueError, match=message):
+        trained_with(build())
+
+
+def test_a_cache_on_self_is_accepted(here):
+    torch.testing.assert_close(trained_with(Caching()).weight, trained_with(Plain()).weight)
 
 
 def test_a_transformed_gradient_needs_no_declaration(here):

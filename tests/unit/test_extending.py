@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import random
 import re
 import textwrap
 
 import pytest
 import torch
 from extending import FILES, METHODS, manual_code, registered
+from mistaken_methods import MISTAKES, Caching, FirstHalf, Noisy
 
 from hvd_gossip import compression, graphs
 from hvd_gossip.algorithms import Algorithm, Capabilities, algorithm
@@ -163,6 +165,29 @@ def test_the_advice_on_momentum_names_only_an_option_that_exists():
         simulator(method, momentum=0.9)
     with pytest.raises(ValueError, match=r"quasi_global:momentum=0\.9"):
         simulator(algorithm("quasi_global"), momentum=0.9)
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_typical_mistake_is_named(mistake):
+    build, message = MISTAKES[mistake]
+    with pytest.raises(ValueError, match=message):
+        simulator(build()).step((torch.ones(4, 1, 3),))
+
+
+def test_the_trial_accepts_noise_and_caches_and_leaves_no_trace():
+    before = random.getstate()
+    simulator(Noisy())
+    assert random.getstate() == before
+    method = Caching()
+    simulator(method)
+    assert (method.steps, method.scratch) == (0, {})
+
+
+def test_a_compressor_of_ones_own_may_pass_on_nan():
+    half = FirstHalf()
+    x = torch.tensor([torch.nan, torch.inf, 1.0, 1.0])
+    decoded = half.decode(half.encode(x, 0), torch.empty(4), 0)
+    torch.testing.assert_close(decoded, torch.tensor([torch.nan, torch.inf, 0.0, 0.0]), equal_nan=True)
 
 
 # Adaptive graphs

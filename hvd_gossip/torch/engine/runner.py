@@ -306,6 +306,8 @@ class OptimizerRunner:
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
         """Return what is saved besides the optimizer's state and the parameters, which may be the replicas' mean."""
         state = self.methods.state_dict(self._replica.gains) | {"step_count": self.step_count, "epoch": self.epoch}
+        if self.idle_steps:
+            state["idle_steps"] = self.idle_steps
         state |= self.mixers.state_dict() | self.parameters.state_dict() | self.graph_progress.state_dict()
         return mark_as_mean(state) if is_of_mean else state
 
@@ -315,6 +317,8 @@ class OptimizerRunner:
         self._load_counters(state)
         self.backward_passes.reset(Stage.OWN)
         self.skipped_steps = 0
+        # A scheduler is behind by these steps, and a rollback may leave it as it is.
+        self.idle_steps = max(self.idle_steps, int(state.get("idle_steps", 0)))
         self.methods.follow_state(state)
         self._replica = LoadedReplica.of(upgrade_counters(state), self.algorithm)
         self.parameters.load_state_dict(state)

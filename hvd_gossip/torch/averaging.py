@@ -26,6 +26,7 @@ from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
 from hvd_gossip.torch.engine.registry import (
     cancel_exchanges,
     following_average,
+    ignoring_writes,
     kept_weights_of,
     parameters_restored,
     replacing,
@@ -93,6 +94,20 @@ def split_constants(ranks: World, tensors: Mapping[str, Tensor]) -> tuple[list[T
         else:
             different.append(unexpanded(local(tensor).detach()))
     return different, constants
+
+
+@torch.no_grad()
+def take_common_values(ranks: World, model: nn.Module) -> None:
+    """Give parameters that are trained with the mean gradient the values from which their next step continues.
+
+    These are the common model, unless some ranks have written others. A plain mean would dilute such a write.
+    """
+    written = show_common_models(model)
+    parameters = [parameter for parameter in model.parameters() if not is_sharded(parameter)]
+    counts = ranks.allreduce_sum([id(p) in written for p in parameters], "tell which parameters it has written")
+    for parameter, count in zip(parameters, counts, strict=True):
+        if 0 < count < ranks.size:
+            parameter.copy_(counted_mean(ranks, parameter, parameter if id(parameter) in written else None, count))
 
 
 def may_hold_statistics(tensor: Tensor) -> bool:
@@ -208,10 +223,10 @@ def describe_different_buffer(ranks: World, model: nn.Module, operation: str) ->
 def averaged(model: nn.Module, batches: Iterable[Any] | None = None) -> Iterator[nn.Module]:
     """Temporarily replace the model with the average of all replicas.
 
-    Inside the block, parameters and floating-point buffers hold `(1/n) sum_i x_i`. With gossip without a graph, the
-    parameters are those of the common model. On exit, each replica is restored bit for bit, so any training inside the
-    block is lost. Frozen parameters and buffers that are equal on all ranks are not averaged, and neither are buffers
-    with `persistent=False`.
+    Inside the block, parameters and floating-point buffers hold `(1/n) sum_i x_i`. With the mean gradient and gossip
+    without a graph, the parameters are those of the common model, or the mean of the ranks that have just written to
+    them. On exit, each replica is restored bit for bit, so any training inside the block is lost. Frozen parameters
+    and buffers that are equal on all ranks are not averaged, and neither are buffers with `persistent=False`.
 
     Every rank must enter the block. It keeps one extra copy of the trained parameters and the buffers in memory, and
     another copy of the model while it recomputes statistics.
@@ -259,26 +274,29 @@ def temporary_mean(
     own = [tensor.clone() for tensor in changed]
     places = [] if keeps_writes else list(buffer_places(model))
     entered: list[int] = []
-    try:
-        show_common_models(model)
-        replace_corrupt_buffers(ranks, tensors)
-        take_means(ranks, parts, kept)
-        with parameters_restored():
-            batch_norm.recalibrate(model, batches)
-            if keeps_writes:
-                entered = checksums(changed)
-            yield
-    finally:
-        reshard(model)
-        for _, held, name, buffer in places:
-            # A forward pass may have assigned a new tensor. One of another shape is a cache that has grown.
-            if name in held and getattr(held[name], "shape", None) == buffer.shape:
-                held[name] = buffer
-        leaving = checksums(changed) if entered else []
-        with torch.no_grad():
-            for index, (tensor, value) in enumerate(zip(changed, own, strict=True)):
-                if not entered or leaving[index] == entered[index]:
-                    tensor.copy_(value)
+    with ignoring_writes():
+        try:
+            take_common_values(ranks, model)
+            replace_corrupt_buffers(ranks, tensors)
+            take_means(ranks, parts, kept)
+            with parameters_restored():
+                batch_norm.recalibrate(model, batches)
+                if keeps_writes:
+                    entered = checksums(changed)
+                yield
+        finally:
+            reshard(model)
+            for _, held, name, buffer in places:
+                # A forward pass may have assigned a new tensor. One of another shape is a cache that has grown.
+                if name in held and getattr(held[name], "shape", None) == buffer.shape:
+                    held[name] = buffer
+            leaving = checksums(changed) if entered else []
+            written = {index for index, number in enumerate(leaving) if number != entered[index]}
+            with torch.no_grad():
+                for index, (tensor, value) in enumerate(zip(changed, own, strict=True)):
+                    if index not in written:
+                        tensor.copy_(value)
+    torch.autograd.graph.increment_version([changed[index] for index in written])
     if not keeps_writes:
         warn_of_changes(frozen)
 
@@ -376,7 +394,7 @@ def merge(model: nn.Module, batches: Iterable[Any] | None = None) -> nn.Module:
     ranks = world.current()
     check_averageable(model, "hvd.merge")
     named = named_averageable(model)
-    show_common_models(model)
+    take_common_values(ranks, model)
     replace_corrupt_buffers(ranks, named)
     parts, _ = split_model(ranks, named)
     with ExitStack() as stack:

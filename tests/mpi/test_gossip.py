@@ -265,6 +265,51 @@ def test_a_write_reaches_all_ranks_and_steps_block_for_a_while(writers, when):
 
 
 @pytest.mark.usefixtures("always")
+@pytest.mark.parametrize("algorithm", [LATE, "gossip:delay=false", "mean"])
+@pytest.mark.filterwarnings("ignore:The replicas have drifted apart")
+def test_the_average_shows_and_keeps_the_write_of_one_rank(algorithm):
+    script = Script("sgd", algorithm=algorithm)
+    script.train(range(6))
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    for parameter in script.model.parameters() if hvd.rank() == hvd.size() - 1 else ():
+        nn.init.constant_(parameter, 2.0)
+    assert script.common().eq(2).all()
+    assert script.train(range(6, 9)).eq(2).all()
+
+
+@pytest.mark.usefixtures("always")
+def test_the_average_is_the_common_model_for_a_layer_and_after_loading():
+    script = Script()
+    script.train(range(6))
+    layer = next(script.model.children())
+    with hvd.averaged(script.model):
+        common, of_layer = flat(script.model), flat(layer)
+    with hvd.averaged(layer):
+        torch.testing.assert_close(flat(layer), of_layer, rtol=0, atol=1e-14)
+    resumed = Script()
+    resumed.model.load_state_dict(script.model.state_dict())
+    resumed.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
+    torch.testing.assert_close(resumed.common(), common, rtol=0, atol=1e-14)
+    assert torch.equal(resumed.train(range(6, 9)), script.train(range(6, 9)))
+
+
+@pytest.mark.parametrize("algorithm", [LATE, "mean"])
+def test_a_scheduler_that_has_joined_stays_behind_after_resuming(algorithm):
+    def train(script, steps, rate):
+        script.optimizer.param_groups[0]["lr"] = rate
+        return script.train(steps)
+
+    script = Script("sgd", algorithm=algorithm)
+    script.train(range(5 if hvd.rank() else 3))
+    hvd.join()
+    resumed = Script("sgd", algorithm=algorithm)
+    resumed.model.load_state_dict(script.model.state_dict())
+    resumed.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
+    rate = 0.01 if hvd.rank() else 0.02
+    assert torch.equal(train(resumed, [5], rate), train(script, [5], rate))
+
+
+@pytest.mark.usefixtures("always")
 def test_clamping_after_each_step_holds_for_the_common_model():
     script = Script()
     for step in range(20):

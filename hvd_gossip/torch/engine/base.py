@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 import torch
@@ -193,8 +194,16 @@ class Engine(ABC):
     def finish_late_step(self) -> None:
         """Wait for a late mean, and update the optimizer's state with it. A rank may call this alone."""
 
-    def show_common_model(self) -> None:
-        """Give the parameters the values of the model that all ranks have in common, if the method has one."""
+    def show_common_model(self, ids: Container[int] | None = None) -> bool:
+        """Give the parameters, or those with these ids, the values that all ranks have in common, if there are such.
+
+        Return True if this rank keeps a write of the script instead, which the next step passes on to the others.
+        """
+        return False
+
+    def ignoring_writes(self) -> AbstractContextManager[None]:
+        """Return a context whose writes to the parameters do not count, because they are undone before it ends."""
+        return nullcontext()
 
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""

@@ -32,6 +32,7 @@ __all__ = [
     "finish_exchanges",
     "following_average",
     "has_own_pace",
+    "ignoring_writes",
     "kept_weights_of",
     "make_way_for",
     "meeting",
@@ -141,12 +142,26 @@ def cancel_exchanges() -> None:
         runner.cancel_pending()
 
 
-def show_common_models(model: nn.Module) -> None:
-    """Replace the parameters of a model that look ahead by those of the common model."""
-    parameters = set(map(id, model.parameters()))
+def show_common_models(model: nn.Module) -> set[int]:
+    """Replace the parameters of a model that look ahead by those of the common model.
+
+    Return the ids of the parameters in which this rank keeps a write instead, if that is going to reach all ranks.
+    """
+    ids = set(map(id, model.parameters()))
+    written: set[int] = set()
     for runner in [] if _is_restored else active_runners():
-        if parameters.issuperset(map(id, runner.parameters.wholes)):
-            runner.engine.show_common_model()
+        if runner.engine.show_common_model(ids) and runner.joining_ranks.size == world.current().size:
+            written.update(map(id, runner.parameters.wholes))
+    return written
+
+
+@contextmanager
+def ignoring_writes() -> Iterator[None]:
+    """Let optimizers ignore the writes to parameters inside, which the caller undoes before the end."""
+    with ExitStack() as stack:
+        for runner in active_runners():
+            stack.enter_context(runner.engine.ignoring_writes())
+        yield
 
 
 @contextmanager

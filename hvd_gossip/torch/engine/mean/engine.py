@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -265,6 +266,14 @@ class MeanEngine(Engine):
 
     def _has_overflowed_in_transit(self, optimizer: torch.optim.Optimizer) -> bool:
         return self._compression is torch.float16 and has_overflow(gradients_of(optimizer))
+
+    # Between steps
+
+    def show_common_model(self, ids: Container[int] | None = None) -> bool:
+        return self._replicas.has_written(self._parameters.tensors)
+
+    def ignoring_writes(self) -> AbstractContextManager[None]:
+        return self._replicas.ignoring_writes(self._parameters.tensors)
 
     # Checkpoints
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
@@ -68,6 +69,19 @@ class EqualReplicas:
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:
         return [version_of(parameter) - last for parameter, last in zip(parameters, self._versions, strict=False)]
 
+    def has_written(self, parameters: Sequence[Tensor]) -> bool:
+        """Return whether PyTorch has counted a write since the last step."""
+        return any(self._count_writes(parameters))
+
+    @contextmanager
+    def ignoring_writes(self, parameters: Sequence[Tensor]) -> Iterator[None]:
+        """Leave the writes inside out of the count."""
+        counts = self._count_writes(parameters)
+        try:
+            yield
+        finally:
+            self._versions = [version_of(p) - count for p, count in zip(parameters, counts, strict=False)]
+
     def make_equal(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, may_differ: bool) -> int:
         """Compare all values if the fingerprints differ, on all ranks together. Return the common step count."""
         is_first = self._steps < FIRST_CHECKS
@@ -76,8 +90,7 @@ class EqualReplicas:
                 self._pause = 0
             return step_count
         values = (step_count, *checksums(parameters))
-        has_written = any(self._count_writes(parameters))
-        own = (hash(values), step_count, self.loaded_steps, has_written, self._states_differ)
+        own = (hash(values), step_count, self.loaded_steps, self.has_written(parameters), self._states_differ)
         hashes, counts, loaded_steps, have_written, states_differ = zip(*self._world.allgather(own), strict=True)
         self._states_differ = False
         self.loaded_steps = 0

@@ -8,7 +8,7 @@ step blocks or all ranks have written, and otherwise in the next step. Until the
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -346,10 +346,18 @@ class GossipEngine(MeanEngine):
     wait_for_averages = cancel_pending
 
     @torch.no_grad()
-    def show_common_model(self) -> None:
+    def show_common_model(self, ids: Container[int] | None = None) -> bool:
         self.finish_late_step()
-        if self._is_ahead and not self._find_writes():
-            torch._foreach_copy_(self._values, list(local_tensors(self._common)))
+        if self._left is None and not self._has_written:
+            return super().show_common_model(ids)
+        has_written = self._find_writes()
+        common: Sequence[Tensor] = self._common if self._is_ahead and not has_written else ()
+        if self._saved and (own := self._saved["ahead"]) and self._has_values_of(own):
+            common = own["common"]
+        for whole, value, shared in zip(self._parameters.wholes, self._values, local_tensors(common), strict=False):
+            if ids is None or id(whole) in ids:
+                value.copy_(shared)
+        return has_written
 
     # Checkpoints
 
@@ -392,6 +400,10 @@ class GossipEngine(MeanEngine):
         counts = [self._runner.step_count, delays.pause, delays.run, delays.max_run, delays.steps, delays.loss]
         return digest([*counts, bool(self._saved["ahead"]), is_open]) | 1
 
+    def _has_values_of(self, own: Mapping[str, Any]) -> bool:
+        """Return whether the parameters are those that the step before a saved state has left."""
+        return own["left"] == read_fingerprints(take_fingerprints(self._values))
+
     def _continue_from_saved(self) -> None:
         """Continue with the state that all ranks have loaded."""
         assert self._saved is not None
@@ -409,7 +421,7 @@ class GossipEngine(MeanEngine):
             DeferredCall(positions and tuple(positions), *rest) for positions, *rest in own["clip_calls"]
         ]
         self._clip_factor = own["clip_factor"]
-        is_unchanged = own["left"] == read_fingerprints(take_fingerprints(self._values))
+        is_unchanged = self._has_values_of(own)
         self._has_written = (delays.is_delayed or self._plans_late_step) and not is_unchanged
         if own["common"] and is_unchanged:
             self._keep_as_common(own["common"])

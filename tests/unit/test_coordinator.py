@@ -14,10 +14,13 @@ import pytest
 from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.collectives.matching import Submitted, last_joined, match
 from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError, Plan, Request
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 
 
 class Threads:
     """What a coordinator needs of MPI, for one of several ranks that are threads."""
+
+    is_common = CollectiveChecks.is_common
 
     def __init__(self, rank: int, board: list[Any], barrier: threading.Barrier, mail: list[Any]) -> None:
         self.rank, self.size, self.comm = rank, barrier.parties, self

@@ -175,11 +175,12 @@ def full_picture(study: Study) -> Any:
     figure = plotting.blank_figure(11, 6)
     axes = figure.subplots(len(TASKS), len(CONDITIONS), sharey=True)
     cases = sorted(CASES, key=lambda case: case[0])
+    names = [name for name in NAMES if any(name in study.times(*case) for case in cases)]
     for axis, (task, condition) in zip(axes.flat, cases, strict=True):
         times = study.times(task, condition)
         settings = {name: setting_text(time) for name, time in times.items()}
         bars = {name: (time.mean / 60, time.source) for name, time in times.items()}
-        draw_bars(axis, NAMES, bars, settings.__getitem__)
+        draw_bars(axis, names, bars, settings.__getitem__)
         axis.set_title(f"{task}, {condition.mbit:g} Mbit/s,\n{HOST_TITLES[condition.hosts]}", fontsize=10, loc="left")
     figure.suptitle(f"Minutes to full accuracy on {HOSTS} emulated hosts")
     figure.supxlabel(f"{MARKS}    (tuned rank or period)", size=10)

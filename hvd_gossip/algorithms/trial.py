@@ -85,8 +85,8 @@ def is_self_contained(value: object) -> bool:
 def run_trial(original: Algorithm, resumes: bool = False) -> Tensor:
     """Return the parameters after some steps of a copy of an algorithm, which a new copy replaces if it `resumes`."""
     with seeded(0), torch.device("cpu"):
-        x = [torch.randn(REPLICAS, LENGTH)]
-        gradients = torch.randn(STEPS, REPLICAS, LENGTH)
+        x = [torch.randn(REPLICAS, LENGTH, device="cpu")]
+        gradients = torch.randn(STEPS, REPLICAS, LENGTH, device="cpu")
         mixer = MatrixMixer(schedule("ring", REPLICAS))
         algorithm, state = start_copy(original, x)
         for step, gradient in enumerate(gradients):

@@ -98,8 +98,11 @@ def test_a_model_that_ignores_the_count_of_tokens_trains_as_with_equal_shares():
     torch.testing.assert_close(*results)
 
 
-@pytest.mark.parametrize(("optim", "power"), [("adamw_torch", 0.5), ("sgd", 0)])
-def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock, optim, power):  # noqa: F811
+# Only on a graph and with Adam does each rank clip its own gradient.
+@pytest.mark.parametrize(
+    ("optim", "graph", "power"), [("adamw_torch", "ring", 0.5), ("adamw_torch", "auto", 0), ("sgd", "auto", 0)]
+)
+def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock, optim, graph, power):  # noqa: F811
     from hvd_gossip.torch.transformers import BalancedTrainer, GossipTrainer
 
     class Unequal(BalancedTrainer, GossipTrainer):
@@ -110,7 +113,7 @@ def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock, 
     options = arguments(
         gradient_accumulation_steps=4, max_steps=14, save_strategy="no", max_grad_norm=0.01, optim=optim
     )
-    trainer = Unequal(tiny_gpt2(), options, train_dataset=TEXTS * 20)
+    trainer = Unequal(tiny_gpt2(), options, train_dataset=TEXTS * 20, gossip={"algorithm": "gossip", "graph": graph})
     limits = []
     trainer.accelerator.clip_grad_norm_ = lambda parameters, limit: limits.append(limit) or torch.ones(())
     trainer.train()

@@ -122,6 +122,7 @@ def test_all_moments_in_a_checkpoint_of_one_copy_are_the_first_replicas(here, fo
 
 @pytest.mark.ranks(2, 4, reason="this needs another layout")
 @pytest.mark.parametrize(("before", "after"), [(2, 1), (2, 4), (2, 0), (0, 2)])
+@pytest.mark.filterwarnings("ignore:The state of algorithm .* is reset, because it was saved with another number")
 def test_another_layout_starts_from_the_mean(here, folder, monkeypatch, before, after):
     model, optimizer = start(before, graph="ring")
     train(here, model, optimizer, range(6))

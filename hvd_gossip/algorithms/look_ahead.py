@@ -68,7 +68,8 @@ def create_stand_in(optimizer: Optimizer, groups: list[Group], state: Mapping[Te
 def look_ahead(optimizer: Optimizer, factor: float = 1.0) -> None:
     """Step the parameters with their gradients times a factor. The gradients and the optimizer stay as they are."""
     for chunk in chunks_of(optimizer):
-        parameters = [parameter for _, members in chunk for parameter in members]
+        # PyTorch lets a group list a parameter twice.
+        parameters = list({id(parameter): parameter for _, members in chunk for parameter in members}.values())
         aliases = {id(parameter): with_attributes_of(parameter, parameter.detach()) for parameter in parameters}
         for alias, gradient in zip(aliases.values(), scaled_gradients(parameters, factor), strict=True):
             alias.grad = gradient
@@ -166,7 +167,7 @@ def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict
 def excess_loss(ahead: Sequence[Tensor], common: Sequence[Tensor], gradients: Sequence[Tensor]) -> float:
     """Return `<g, y - x> / 2`, summed over the local replicas or shards. To save memory, this overwrites y."""
     distances = list(local_tensors(ahead))
-    dense = [g.to_dense().conj() if g.is_sparse or g.is_complex() else g for g in local_tensors(gradients)]
+    dense = [gradient.to_dense().conj() for gradient in local_tensors(gradients)]
     torch._foreach_sub_(distances, list(local_tensors(common)))
     torch._foreach_mul_(distances, dense)
     device = distances[0].device

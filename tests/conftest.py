@@ -30,6 +30,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", action="store_true", help="run a seventh of the cases of each test, and at least one")
     parser.addoption("--split", action="store_true", help="divide the cases between a run on 2 ranks and one on 4")
     parser.addoption("--exhaustive", action="store_true", help="run all cases, and the tests marked exhaustive")
+    parser.addoption("--rehearse", action="store_true", help="without a GPU, run the tests marked gpu on CPUs")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -38,6 +39,27 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("seeded", derandomize=True, deadline=None, max_examples=examples)
     settings.load_profile("seeded")
     config.stash[STDERR] = os.dup(2)
+    if selects_gpu_tests(config) and has_gpu():
+        del os.environ["TRITON_INTERPRET"]
+
+
+def has_gpu() -> bool:
+    import torch
+
+    return torch.cuda.is_available()
+
+
+def selects_gpu_tests(config: pytest.Config) -> bool:
+    """Return whether only tests marked `gpu` run. They need compiled kernels, and all others Triton's interpreter."""
+    return config.option.markexpr.partition(" and ")[0] == "gpu"
+
+
+def skip_without_gpu(item: pytest.Item) -> None:
+    if not has_gpu():
+        if not item.config.option.rehearse:
+            item.add_marker(pytest.mark.skip(reason="needs a GPU; --rehearse runs it on CPUs"))
+    elif not selects_gpu_tests(item.config):
+        item.add_marker(pytest.mark.skip(reason="needs compiled kernels, and runs with -m gpu"))
 
 
 def pytest_collectstart() -> None:
@@ -66,6 +88,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason=mark.kwargs["reason"]))
         if item.get_closest_marker("exhaustive") and not config.option.exhaustive:
             item.add_marker(pytest.mark.skip(reason="takes long, and runs with --exhaustive"))
+        if item.get_closest_marker("gpu"):
+            skip_without_gpu(item)
     if config.option.quick:
         kept = first_cases(items)
     elif config.option.exhaustive:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hvd_gossip.utils.tensors import is_packed
 from hvd_gossip.utils.torch_internals import is_in_backward
 
 __all__ = [
@@ -37,6 +38,7 @@ __all__ = [
     "is_on_device",
     "lock_pages",
     "marks",
+    "pinned",
     "to_device",
     "use",
     "using",
@@ -177,10 +179,16 @@ def host_memory(like: Tensor) -> Tensor:
     return torch.empty(like.numel(), dtype=like.dtype, pin_memory=like.is_cuda, device="cpu")
 
 
+def pinned(tensor: Tensor) -> Tensor:
+    """Return a CPU tensor in page-locked memory, without gaps and with its dimensions in the same order."""
+    # `pin_memory` keeps the strides. It cannot write to an expanded tensor, and would also lock the gaps of a slice.
+    return (tensor if is_packed(tensor) else tensor.clone()).pin_memory()
+
+
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     """Return `tensor.to(device)` without waiting for a GPU, which an ordinary copy from main memory does."""
     if device.type == "cuda" and tensor.is_cpu:
-        return tensor.pin_memory().to(device, non_blocking=True)
+        return pinned(tensor).to(device, non_blocking=True)
     return tensor.to(device)
 
 

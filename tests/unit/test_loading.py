@@ -16,11 +16,12 @@ from hvd_gossip.sim import Stack
 from hvd_gossip.tasks import kaldi_tables
 from hvd_gossip.train import TrainConfig
 from hvd_gossip.train.backends import device, evaluation, loading
-from hvd_gossip.train.backends.batch_buffers import MAX_BUFFERS, BatchBuffers
+from hvd_gossip.train.backends.batch_buffers import MAX_BUFFERS, BatchBuffers, pinned
 from hvd_gossip.train.backends.loading import BatchKey, BatchReader
 from hvd_gossip.train.records import log
 from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.records.wall_time import TimeHints
+from hvd_gossip.utils import accelerator
 
 RANDOM_TASK = """
 import random, numpy, torch
@@ -139,6 +140,20 @@ def test_a_batch_keeps_its_structure_on_its_way_and_when_it_is_pinned(monkeypatc
     assert (type(inputs["pair"]), inputs["names"], targets) == (tuple, ["a"], ())
     assert torch.equal(inputs["pair"][0], -large) and inputs["pair"][1].tolist() == [-1, -1]
     assert not buffers.received
+
+
+@pytest.mark.parametrize("pin", [accelerator.pinned, pinned])
+def test_a_pinned_tensor_has_no_gaps_and_keeps_its_order(monkeypatch, pin):
+    def pin_memory(tensor):
+        """Copy as PyTorch does."""
+        return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype).copy_(tensor)
+
+    monkeypatch.setattr(torch.Tensor, "pin_memory", pin_memory)
+    images = torch.rand(4, 3, 6, 6).to(memory_format=torch.channels_last)
+    for tensor in (torch.arange(8).expand(4, -1), torch.arange(32).view(4, 8)[:, 2:5]):
+        assert torch.equal(pin(tensor), tensor) and pin(tensor).is_contiguous()
+    for tensor in (images, images[:, :, 1:5, 1:5]):
+        assert torch.equal(pin(tensor), tensor) and pin(tensor).is_contiguous(memory_format=torch.channels_last)
 
 
 def test_workers_fit_the_cores_and_the_shared_memory(monkeypatch):

@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.batches import map_tensors
 
 __all__ = ["BatchBuffers", "Delivery", "free_shared_memory"]
@@ -167,8 +168,9 @@ def shared_buffer(size: int) -> Tensor | None:
 
 def pinned(value: Any) -> Any:
     """Return a value in pinned memory, if it can be."""
-    is_ordinary = not isinstance(value, Tensor) or (value.layout == torch.strided and not value.is_nested)
-    return value.pin_memory() if is_ordinary and hasattr(value, "pin_memory") else value
+    if not isinstance(value, Tensor):
+        return value.pin_memory() if hasattr(value, "pin_memory") else value
+    return accelerator.pinned(value) if value.layout == torch.strided and not value.is_nested else value
 
 
 def view(values: np.ndarray, dtype: torch.dtype, shape: torch.Size, strides: tuple[int, ...]) -> Tensor:

@@ -78,6 +78,16 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ("5ac94a4", "ada_adamw"),
         ("5ac94a4", "own_recipe"),
         ("5ac94a4", "adamw_delayed"),
+        ("c45bc30", "default"),
+        ("c45bc30", "adamw_delayed"),
+        ("c45bc30", "ada_adamw"),
+        ("c45bc30", "skewed"),
+        pytest.param("c45bc30", "clipped", marks=pytest.mark.exhaustive),
+        pytest.param("c45bc30", "scaled_ada", marks=pytest.mark.exhaustive),
+        pytest.param("c45bc30", "own_recipe", marks=pytest.mark.exhaustive),
+        pytest.param("c45bc30", "mean", marks=pytest.mark.exhaustive),
+        pytest.param("c45bc30", "fresh", marks=pytest.mark.exhaustive),
+        pytest.param("c45bc30", "corrected", marks=pytest.mark.exhaustive),
         pytest.param("5ac94a4", "mean", marks=pytest.mark.exhaustive),
         pytest.param("5ac94a4", "fresh", marks=pytest.mark.exhaustive),
         pytest.param("5ac94a4", "corrected", marks=pytest.mark.exhaustive),
@@ -130,7 +140,7 @@ def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(train, 
     assert resumed[-1]["loss"] < 1.05 * then["loss"]
 
 
-@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc", "5ac94a4"])
+@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc", "5ac94a4", "c45bc30"])
 def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
@@ -246,7 +256,8 @@ def test_the_hook_continues_4_bit_means_without_a_bound(torchrun):
 
 
 @pytest.mark.parametrize(
-    ("commit", "tolerance"), [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4), ("5ac94a4", 1e-4)]
+    ("commit", "tolerance"),
+    [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4), ("5ac94a4", 1e-4), ("c45bc30", 1e-4)],
 )
 def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path, commit, tolerance):
     stored = ROOT / f"tests/released/stored_{commit}"
@@ -282,11 +293,16 @@ def test_a_script_continues_its_states_of_release_0_7(run, name):
     check_stored_script(run, "5ac94a4", 2e-6, name)
 
 
+@pytest.mark.parametrize("name", ["script", "late", "ring"])
+def test_a_script_continues_its_states_of_release_0_8(run, name):
+    check_stored_script(run, "c45bc30", 2e-6, name)
+
+
 def test_a_sharded_script_continues_4_bit_means_with_an_error_bound(run):
     check_sharded_script(run, "675540c", 1e-4)
 
 
-@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4"])
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4", "c45bc30"])
 def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["hook"]
@@ -294,7 +310,7 @@ def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
     assert json.loads(job.out) == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4"])
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4", "c45bc30"])
 def test_a_balanced_loader_continues_its_stored_epoch(run, commit):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["loader"]

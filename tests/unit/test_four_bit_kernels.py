@@ -244,6 +244,8 @@ def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path, target, 
             # Without a rounding mode, the assembler would be free to fuse these.
             assert not re.search(r"\b(add|sub|mul)\.f32", text), name
             divisions = text.count("div.rn.f32")
+            # Reductions through shared memory make these kernels several times slower.
+            assert "squares" not in name or ".shared.b" not in text, name
         assert bool(divisions) == (name in (*ROUNDING_KERNELS, "windows_kernel")), name
 
 

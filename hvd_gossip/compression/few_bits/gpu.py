@@ -1,4 +1,9 @@
-"""The kernels of `cpu.c` in Triton. `reference` explains the arithmetic."""
+"""The kernels of `cpu.c` in Triton. `reference` explains the arithmetic.
+
+A tile has a column for each lane of its blocks, so that a thread holds the eight values of one lane, and a block stays
+within a warp. With a row for each block, each of the many reductions would go through shared memory. A number that
+belongs to a block is repeated for each of its lanes.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     address_of,
     bits_of,
     factor_of,
-    find_segment,
+    find_first_block,
     float_of,
     launch,
     length_of,
@@ -30,11 +35,14 @@ LARGEST = tl.constexpr(reference.LARGEST)
 SQUARE_BYTES = tl.constexpr(reference.SQUARE_BYTES)
 NEGLIGIBLE = tl.constexpr(reference.NEGLIGIBLE)
 MIN_SPACING = tl.constexpr(reference.MIN_SPACING)
+LANES = tl.constexpr(8)
+PLACES = tl.constexpr(reference.BLOCK // LANES.value)
+COLUMNS = tl.constexpr(ROWS.value * LANES.value)
 
 
 @triton.jit(do_not_specialize=["count"])
 def pack_squares_kernel(table, count, limit, kind: tl.constexpr):
-    segment, length, blocks, at = find_segment(table, count)
+    segment, length, blocks, at = find_lanes(table, count)
     for row in range(rows_of(segment)):
         values = load_values(segment, 0, row, at, length, kind)
         momentum = load_values(segment, 2, row, at, length, kind)
@@ -47,8 +55,8 @@ def pack_squares_kernel(table, count, limit, kind: tl.constexpr):
 
 @triton.jit(do_not_specialize=["count"])
 def add_squares_kernel(table, count, kind: tl.constexpr):
-    segment, length, blocks, _ = find_segment(table, count)
-    total = tl.zeros((ROWS, BLOCK), tl.float32)
+    segment, length, blocks, _ = find_lanes(table, count)
+    total = tl.zeros((PLACES, COLUMNS), tl.float32)
     for row in range(rows_of(segment)):
         total += load_squares(segment, 2, row, blocks, length) * tl.load(address_of(segment, 0, 0, tl.float32) + row)
     store_squares(segment, 0, blocks, length, total)
@@ -56,7 +64,7 @@ def add_squares_kernel(table, count, kind: tl.constexpr):
 
 @triton.jit(do_not_specialize=["count"])
 def replace_squares_kernel(table, count, floor, kind: tl.constexpr):
-    segment, length, blocks, at = find_segment(table, count)
+    segment, length, blocks, at = find_lanes(table, count)
     mean = load_squares(segment, 1, 0, blocks, length_of(segment, 1, length)) + LEAST
     weight = factor_of(segment)
     for row in range(rows_of(segment)):
@@ -68,11 +76,19 @@ def replace_squares_kernel(table, count, floor, kind: tl.constexpr):
 
 
 @triton.jit
+def find_lanes(table, count):
+    """Return this program's segment, its length, the block of each lane, and the positions of its values."""
+    segment, first_block = find_first_block(table, count)
+    blocks = first_block + tl.arange(0, COLUMNS) // LANES
+    return segment, tl.load(segment), blocks, (blocks * BLOCK + lanes())[None, :] + places() * LANES
+
+
+@triton.jit
 def store_squares(segment, row, blocks, length, squares):
     squares = finite(squares)
     logarithms = bits_of(tl.maximum(squares, LEAST))
     top = largest_of(logarithms)
-    bottom = tl.min(tl.where(squares != 0, logarithms, top), 1)[:, None]
+    bottom = smallest_of(tl.where(squares != 0, logarithms, top))
     is_upper = logarithms >= bottom + ((top - bottom) >> 1)
     upper_levels, upper = round_band(logarithms, (squares != 0) & is_upper, 7)
     lower_levels, lower = round_band(logarithms, (squares != 0) & ~is_upper, 6)
@@ -94,7 +110,7 @@ def round_band(logarithms, is_member, intervals: tl.constexpr):
     distances = tl.where(is_member, top - logarithms, 0)
     exact = bits_of(largest_of(distances).to(tl.float32) * (1 / intervals))
     word = (tl.maximum(exact, MIN_SPACING) - MIN_SPACING + (1 << 21) - 1) >> 21
-    levels = (distances.to(tl.float32) * tl.div_rn(column(1), spacing_of(word)) + 0.5).to(tl.int32)
+    levels = (distances.to(tl.float32) * tl.div_rn(tl.full((COLUMNS,), 1, tl.float32), spacing_of(word)) + 0.5).to(tl.int32)
     base = tl.where(is_member, top % (1 << 23) + MIN_SPACING, 0)
     wanted = sum_of(float_of(base - distances).to(tl.int32))
     sent = sum_of(float_of(base - levels * spacing_of(word).to(tl.int32)).to(tl.int32))
@@ -109,28 +125,41 @@ def spacing_of(words):
 
 @triton.jit
 def load_blocks(segment, index, row, blocks, length):
-    """Return the codes of a tile, and its headers as a column."""
+    """Return the codes of a tile, and the headers of its blocks."""
     is_used = blocks * BLOCK < length
     packed = address_of(segment, index, row, tl.uint8) + blocks * SQUARE_BYTES
-    columns = tl.arange(0, BLOCK)[None, :]
-    pairs = tl.load(packed + columns % 8 * 4 + columns // 16, is_used, 0).to(tl.int32)
-    headers = tl.zeros((ROWS, 1), tl.int32)
-    for byte in tl.static_range(4):
-        headers |= tl.load(packed + 32 + byte, is_used, 0).to(tl.int32) << 8 * byte
-    return (pairs >> columns // 8 % 2 * 4) & 15, headers
+    words = load_words(packed + 4 * lanes(), is_used)
+    return (words >> 4 * places()) & 15, load_words(packed + 4 * LANES, is_used)
 
 
 @triton.jit
 def store_blocks(segment, row, blocks, length, codes, headers):
     is_used = blocks * BLOCK < length
     packed = address_of(segment, 1, row, tl.uint8) + blocks * SQUARE_BYTES
-    columns = tl.arange(0, BLOCK)[None, :]
-    places = tl.arange(0, 8)[None, :, None]
-    lanes = tl.sum(tl.reshape(codes, (ROWS, 8, 8)).to(tl.int64) << places * 4, 1)
-    rows = tl.reshape(lanes[:, None, :] >> 8 * places, (ROWS, BLOCK))
-    tl.store(packed + columns % 8 * 4 + columns // 8, rows.to(tl.uint8), is_used & (columns < 32))
+    words = tl.sum(codes << 4 * places(), 0)
     for byte in tl.static_range(4):
-        tl.store(packed + 32 + byte, (headers >> 8 * byte).to(tl.uint8), is_used)
+        tl.store(packed + 4 * lanes() + byte, (words >> 8 * byte).to(tl.uint8), is_used)
+    # Each of the first four lanes stores one byte of the header.
+    tl.store(packed + 4 * LANES + lanes(), (headers >> lanes() % 4 * 8).to(tl.uint8), is_used & (lanes() < 4))
+
+
+@triton.jit
+def load_words(addresses, is_used):
+    """Return 32-bit words, which need not be aligned."""
+    words = tl.zeros(addresses.shape, tl.int32)
+    for byte in tl.static_range(4):
+        words |= tl.load(addresses + byte, is_used, 0).to(tl.int32) << 8 * byte
+    return words
+
+
+@triton.jit
+def lanes():
+    return tl.arange(0, COLUMNS) % LANES
+
+
+@triton.jit
+def places():
+    return tl.arange(0, PLACES)[:, None]
 
 
 @triton.jit
@@ -139,15 +168,20 @@ def finite(values):
 
 
 @triton.jit
-def column(number: tl.constexpr):
-    return tl.full((ROWS, 1), number, tl.float32)
+def largest_of(numbers):
+    return for_each_lane(tl.max(tl.reshape(tl.max(numbers, 0), (ROWS, LANES)), 1))
 
 
 @triton.jit
-def largest_of(numbers):
-    return tl.max(numbers, 1)[:, None]
+def smallest_of(numbers):
+    return for_each_lane(tl.min(tl.reshape(tl.min(numbers, 0), (ROWS, LANES)), 1))
 
 
 @triton.jit
 def sum_of(numbers):
-    return tl.sum(numbers, 1)[:, None].to(tl.float32)
+    return for_each_lane(tl.sum(tl.reshape(tl.sum(numbers, 0), (ROWS, LANES)), 1)).to(tl.float32)
+
+
+@triton.jit
+def for_each_lane(numbers):
+    return tl.reshape(tl.broadcast_to(numbers[:, None], (ROWS, LANES)), (COLUMNS,))

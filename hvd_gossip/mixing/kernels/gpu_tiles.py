@@ -40,8 +40,8 @@ def launch(kernel: Any, tiles: int, *arguments: Any, **constants: Any) -> None:
 
 
 @triton.jit
-def find_segment(table, count):
-    """Return this program's segment, its length, the numbers of its blocks as a column, and its positions."""
+def find_first_block(table, count):
+    """Return this program's segment, and the number of its first block in it."""
     tile = tl.program_id(0)
     first = tile * 0
     while count > 1:
@@ -49,7 +49,14 @@ def find_segment(table, count):
         first = tl.where(tl.load(table + (first + half) * ENTRY + 2) <= tile, first + half, first)
         count -= half
     segment = table + first * ENTRY
-    blocks = (tile - tl.load(segment + 2)) * ROWS + tl.arange(0, ROWS)[:, None]
+    return segment, (tile - tl.load(segment + 2)) * ROWS
+
+
+@triton.jit
+def find_segment(table, count):
+    """Return this program's segment, its length, the numbers of its blocks as a column, and its positions."""
+    segment, first_block = find_first_block(table, count)
+    blocks = first_block + tl.arange(0, ROWS)[:, None]
     return segment, tl.load(segment), blocks, blocks * BLOCK + tl.arange(0, BLOCK)[None, :]
 
 

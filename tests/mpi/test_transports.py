@@ -210,6 +210,12 @@ def test_auto_is_nccl_on_gpus(here, gpu):
     assert trained(here)[1].gossip.transport == "nccl"
 
 
+def test_ranks_with_their_own_hosts_of_nccl_may_share_a_gpu(here, gpu, monkeypatch):
+    monkeypatch.setattr(accelerator, "identify", lambda device: "the only one")
+    monkeypatch.setenv("NCCL_HOSTID", f"host{here.rank}")
+    assert trained(here)[1].gossip.transport == "nccl"
+
+
 @pytest.mark.parametrize("fault", ["error", "wrong values", "no answer", "share a GPU"])
 def test_auto_stages_where_nccl_fails_on_one_rank_and_nccl_by_name_is_refused(here, gpu, monkeypatch, fault):
     if here.size == 1:

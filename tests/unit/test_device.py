@@ -9,7 +9,15 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hvd_gossip.train.backends.device import check_not_shared, choose, describe, device_index, share_cores, use_launched
+from hvd_gossip.train.backends.device import (
+    Seat,
+    check_not_shared,
+    choose,
+    describe,
+    device_index,
+    share_cores,
+    use_launched,
+)
 from hvd_gossip.utils import cores
 
 
@@ -75,6 +83,11 @@ def test_more_ranks_than_devices_are_refused(devices: int) -> None:
         ValueError, match="4 ranks on this node, but 2 CUDA devices are visible. Start at most one rank"
     ):
         choose("cuda", 2, 4)
+
+
+def test_ranks_conflict_only_on_the_same_device_and_host_of_nccl():
+    seats = [Seat("a", None, {0}), Seat("a", None, {1}), Seat("b", None, {2}), Seat("a", "x", {3}), Seat("a", "y", {4})]
+    assert [seat.count_conflicts(seats) for seat in seats] == [2, 2, 1, 1, 1]
 
 
 def test_ranks_that_all_see_the_same_device_are_refused_if_they_ask_for_one():

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, shutdown, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error
 from hvd_gossip.comm.runtime.communicators import Communicators, Service, finish_sweeps, retire
+from hvd_gossip.comm.runtime.emulated_nodes import emulated_node
 from hvd_gossip.comm.runtime.failures import check_support
 from hvd_gossip.comm.runtime.job import check_communicator, communicator_of
 from hvd_gossip.comm.runtime.placement_check import check_placement
@@ -76,13 +77,15 @@ class World(CollectiveChecks):
             launcher.check_size(user.Get_size(), MPI.Get_library_version().splitlines()[0])
         self._cleanups: list[Callable[[], object]] = []
         self._names, self.is_freed = 0, False
+        self._emulated_node = emulated_node(job.comm().Get_rank())
         super().__init__(user.Dup(), name)
         self.recovery = Recovery(self) if on_failure != "abort" and self.size > 1 else None
         self.may_lose_ranks = self.recovery is not None
         self.monitor = stall.monitor
         if self.recovery:
             self.monitor.duties.append(self.recovery.check)
-        if self.covers_all and (warning := launcher.check_local_rank(self.local_rank)):
+        has_real_nodes = self._emulated_node is None
+        if self.covers_all and has_real_nodes and (warning := launcher.check_local_rank(self.local_rank)):
             warnings.warn(warning, RuntimeWarning, stacklevel=2)
 
     def adopt(self, comm: Intracomm) -> None:
@@ -90,11 +93,7 @@ class World(CollectiveChecks):
         super().adopt(comm)
         # After a death, requests on the earlier communicators never end, so these are never freed.
         self._communicators = Communicators(comm)
-        # Launchers may number the ranks of a node in an order of their own.
-        launched = launcher.read_variable(launcher.LOCAL_RANK)
-        # Only processes that share memory, whatever host names or containers say.
-        node = self.comm.Split_type(MPI.COMM_TYPE_SHARED, key=launched[1] if launched else self.rank)
-        self.node = self._communicators.own(cast("Intracomm", node))
+        self.node = self._communicators.own(self._split_by_node())
         self.local_rank: int = self.node.Get_rank()
         self.local_size: int = self.node.Get_size()
         # Without a message: after a death, nobody could revoke one on a communicator that not all ranks have got.
@@ -108,6 +107,19 @@ class World(CollectiveChecks):
         self.latency = (
             min(timeit.repeat(self.comm.Barrier, number=2, repeat=3)) / 2 if self.local_size < self.size else 0.0
         )
+
+    def _split_by_node(self) -> Intracomm:
+        """Return the processes that share memory, whatever host names or containers say, or an emulated part."""
+        # Launchers may number the ranks of a node in an order of their own.
+        launched = launcher.read_variable(launcher.LOCAL_RANK)
+        key = launched[1] if launched else self.rank
+        machine = cast("Intracomm", self.comm.Split_type(MPI.COMM_TYPE_SHARED, key=key))
+        self._machine_size: int = machine.Get_size()
+        if self._emulated_node is None:
+            return machine
+        node = machine.Split(self._emulated_node, key)
+        machine.Free()
+        return cast("Intracomm", node)
 
     def revoke(self) -> None:
         super().revoke()
@@ -174,6 +186,11 @@ class World(CollectiveChecks):
     def spans_nodes(self) -> bool:
         """Whether the ranks are on more than one node."""
         return self.local_size < self.size
+
+    @property
+    def spans_machines(self) -> bool:
+        """Whether the ranks need a network to reach each other, which those on emulated nodes may not."""
+        return (self.local_size if self._emulated_node is None else self._machine_size) < self.size
 
     def nodes(self) -> list[int]:
         """Return the node of each rank, named by its first rank."""

@@ -49,6 +49,7 @@ class Place(NamedTuple):
         is_on_gpu: whether all are on one GPU.
         lacks_nccl: why the rank cannot use it, or None.
         is_direct: whether its MPI shall be given their memory.
+        host: the host that NCCL is told to assume instead of the real one, or None.
     """
 
     devices: tuple[str, ...]
@@ -56,6 +57,7 @@ class Place(NamedTuple):
     is_on_gpu: bool
     lacks_nccl: str | None
     is_direct: bool
+    host: str | None = None
 
 
 class TransportChoice:
@@ -142,6 +144,7 @@ class TransportChoice:
             is_on_gpu,
             torch_group.missing_support("nccl") if is_on_gpu else None,
             may_be_direct and staging.cuda_aware(),
+            torch_group.nccl_host(),
         )
 
     def _start(self, backend: str, places: list[Place], buffers: Buffers) -> str | None:
@@ -175,7 +178,8 @@ class TransportChoice:
                 return f"the parameters of rank {rank} are not all on one GPU; move the model there first"
             if place.lacks_nccl:
                 return f"rank {rank} cannot use NCCL: {place.lacks_nccl}"
-        users = Counter(zip(self._world.node_of, (place.devices for place in places), strict=True))
+        located = zip(self._world.node_of, places, strict=True)
+        users = Counter((place.host or node, place.devices) for node, place in located)
         if (most := max(users.values())) > 1:
             return f"{most} ranks share a GPU, which NCCL does not allow; start one rank per GPU"
         return None

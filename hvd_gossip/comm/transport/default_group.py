@@ -52,9 +52,9 @@ def start_default_group(world: World, backend: str) -> tuple[str, int] | None:
     if dist.is_initialized():
         return None
     keep_launch_order()
-    is_one_node = world.local_size == world.size
-    host = "127.0.0.1" if is_one_node else world.run_collectively(own_address)
-    if not is_one_node and any(world.allgather(host.startswith("127."))):
+    is_one_machine = not world.spans_machines
+    host = "127.0.0.1" if is_one_machine else world.run_collectively(own_address)
+    if not is_one_machine and any(world.allgather(host.startswith("127."))):
         raise collective_error(
             "A host name does not resolve to an address that other nodes can reach. Set GLOO_SOCKET_IFNAME to the "
             "name of the network interface."
@@ -66,7 +66,7 @@ def start_default_group(world: World, backend: str) -> tuple[str, int] | None:
         port = server.getsockname()[1]
         store = dist.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
     host, port = world.bcast((host, store.port) if store else None)
-    if is_one_node:
+    if is_one_machine:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     store = store or dist.TCPStore(host, port, is_master=False)
     dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)

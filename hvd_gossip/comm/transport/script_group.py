@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from hvd_gossip.comm.runtime.emulated_nodes import emulated_node
 from hvd_gossip.comm.transport.subgroups import Members, Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER, Messages, as_bytes, has_launch_order, wait_for
 from hvd_gossip.utils import accelerator
@@ -110,7 +111,7 @@ class ScriptGroup:
         self.blocks_host = f"{device.type}:nccl" not in dist.get_backend_config(group)
         self._global_ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         # NCCL wants a collective of all ranks before any message.
-        names = self.allgather(name_node())
+        names = self.allgather((name_node(), emulated_node(self._global_ranks[self.rank])))
         firsts: dict[object, int] = {}
         self.nodes = [firsts.setdefault(name, rank) for rank, name in enumerate(names)]
         self.spans_nodes = len(firsts) > 1

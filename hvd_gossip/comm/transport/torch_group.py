@@ -58,6 +58,7 @@ __all__ = [
     "is_only_group",
     "keep_launch_order",
     "missing_support",
+    "nccl_host",
     "rendezvous",
     "wait_for",
 ]
@@ -99,6 +100,11 @@ def keep_launch_order() -> None:
 def has_launch_order() -> bool:
     """Return whether NCCL runs the operations of all communicators in the order of their launches."""
     return os.environ.get(LAUNCH_ORDER) == "1"
+
+
+def nccl_host() -> str | None:
+    """Return the host that NCCL is told to assume, if any. Ranks with different ones may share a GPU."""
+    return os.environ.get("NCCL_HOSTID")
 
 
 def missing_support(backend: str) -> str | None:
@@ -161,7 +167,7 @@ def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
     timeout = watchdog_timeout()
     if backend == "nccl":
         return connect_nccl(store, world.rank, world.size, device, timeout)
-    return connect_gloo(store, world.rank, world.size, device, timeout, world.local_size < world.size)
+    return connect_gloo(store, world.rank, world.size, device, timeout, world.spans_machines)
 
 
 def connect_gloo(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta, spans_nodes: bool) -> Any:

@@ -6,6 +6,7 @@ import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
@@ -15,6 +16,7 @@ from hvd_gossip.utils.cores import count_cores, is_bound, usable_cores, within_q
 from hvd_gossip.utils.torch_builds import missing_kernels
 
 __all__ = [
+    "Seat",
     "capability",
     "check_not_shared",
     "choose",
@@ -27,6 +29,24 @@ __all__ = [
 
 GPU_DRIVER = Path("/proc/driver/nvidia/version")
 CPU_ADVICE = "To train on CPUs, use --device cpu (for dbench, in the launch command of the experiment file)."
+
+
+class Seat(NamedTuple):
+    """What a rank uses of its node.
+
+    Attributes:
+        device: Tells its device from the others.
+        host: The host that NCCL is told to assume, or None.
+        cores: The cores on which it may run.
+    """
+
+    device: str
+    host: str | None
+    cores: set[int]
+
+    def count_conflicts(self, seats: Sequence[Seat]) -> int:
+        """Return how many of the node's ranks NCCL would find on this rank's GPU, including this rank."""
+        return sum(seat.device == self.device and seat.host == self.host for seat in seats)
 
 
 def choose(device: str, local_rank: int, local_size: int) -> torch.device:

@@ -18,6 +18,7 @@ from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
 from hvd_gossip.balance.monitor import REMEDIES, Remedy
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.torch_group import nccl_host
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, is_inexact
 from hvd_gossip.sim.random_streams import python_numbers, seed_of
@@ -90,14 +91,13 @@ class MPIBackend(Backend):
         config = setup.config
         device = ranks.run_collectively(lambda: devices.choose(config.device, ranks.local_rank, ranks.local_size))
         accelerator.use(device)
-        own = (accelerator.identify(device), os.sched_getaffinity(0))
+        own = devices.Seat(accelerator.identify(device), nccl_host(), os.sched_getaffinity(0))
         places = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], own)))
         on_node = [place for node, place in places if node == places[ranks.rank][0]]
-        sharing = sum(used == own[0] for used, _ in on_node)
-        ranks.run_collectively(lambda: devices.check_not_shared(config.device, sharing))
-        self.device_text = devices.describe(device, sharing)
+        ranks.run_collectively(lambda: devices.check_not_shared(config.device, own.count_conflicts(on_node)))
+        self.device_text = devices.describe(device, sum(seat.device == own.device for seat in on_node))
         devices.share_cores(ranks.local_size)
-        super().__init__(setup, ranks, device, 1, devices.cores_of_rank([cores for _, cores in on_node]), take)
+        super().__init__(setup, ranks, device, 1, devices.cores_of_rank([seat.cores for seat in on_node]), take)
         self._scaler = self._new_scaler()
         self._batch_norms = batch_norm.layers(self.model) if self.skips_overflows else []
         # Checkpoints hold how the model differs from a new one, apart from its `state_dict`.

@@ -128,6 +128,7 @@ from hvd_gossip.torch.sharded.mesh import init_device_mesh
 from hvd_gossip.torch.sharded.states import ReplicaState
 from hvd_gossip.torch.stopping import should_stop
 from hvd_gossip.torch.sync_batch_norm import SyncBatchNorm
+from hvd_gossip.utils import inherited_garbage
 
 __all__ = [
     "Adasum",
@@ -255,3 +256,5 @@ __all__ = [
 
 # Type checkers would take every name for granted if they saw this.
 globals()["__getattr__"] = refuse_name
+
+inherited_garbage.freeze_in_children()

@@ -21,6 +21,7 @@ from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requiremen
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.products import vecdot
 from hvd_gossip.mixing.writes import Write
 
 __all__ = ["AfterAverage", "Algorithm", "LearningRates", "LocalOptimizer", "State", "Wrapper", "assign", "copies"]
@@ -83,7 +84,7 @@ class LocalOptimizer:
         products = []
         for a, b in zip(first, second, strict=True):
             dtype = accumulation_dtype(a.dtype)
-            products.append(torch.linalg.vecdot(a.to(dtype), b.to(dtype)).real.to(first[0].device))
+            products.append(vecdot(a.to(dtype), b.to(dtype)).real.to(first[0].device))
         total = sum(products[1:], products[0]).unsqueeze(-1)
         self.add_shards(total)
         return total

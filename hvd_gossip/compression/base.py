@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.dtypes import as_real
+from hvd_gossip.utils.autocast import without_autocast
 from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = [
@@ -187,6 +188,7 @@ def from_bytes(payload: Tensor, dtype: torch.dtype) -> Tensor:
     return (payload if is_aligned else payload.clone()).view(dtype)
 
 
+@without_autocast()
 def all_finite(x: Tensor) -> bool:
     """Return whether a real vector contains neither NaN nor infinity."""
     # The minimum and maximum are NaN if any entry is, and take a twentieth of the time of `isfinite` of all entries.

@@ -10,6 +10,7 @@ from torch import Tensor
 from hvd_gossip.compression.base import Compressor, as_bytes, copy_saturating, empty_vector, from_bytes
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.products import matmul
 from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = ["LowRank"]
@@ -70,15 +71,15 @@ class LowRank(Compressor):
         # Only the directions of the columns of M Q_0 matter. Without this division, their squares would overflow or
         # vanish near the ends of the dtype's range. Normal draws are below 16, so the quotients stay finite.
         q /= max(largest, 16 * torch.finfo(matrix.dtype).tiny)
-        p = torch.linalg.qr(matrix @ q.to(matrix.dtype)).Q
+        p = torch.linalg.qr(matmul(matrix, q.to(matrix.dtype))).Q
         # P^T M takes a tenth of the time of its transpose M^T P.
-        return torch.cat([as_bytes(p), as_bytes(p.T @ matrix)])
+        return torch.cat([as_bytes(p), as_bytes(matmul(p.T, matrix))])
 
     def _decode(self, payload: Tensor, out: Tensor, seed: int) -> None:
         rows, columns, rank = self._shape(len(out))
         factors = from_bytes(payload, accumulation_dtype(out.dtype))
         p, q_transposed = factors[: rows * rank].view(rows, rank), factors[rows * rank :].view(rank, columns)
-        product = torch.mm(p, q_transposed, out=empty_vector(rows * columns, factors.dtype).view(rows, columns))
+        product = matmul(p, q_transposed, out=empty_vector(rows * columns, factors.dtype).view(rows, columns))
         copy_saturating(out, product.view(-1)[: len(out)])
 
 

@@ -26,6 +26,7 @@ from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
 from hvd_gossip.mixing.kernels.window_means import WindowMeans
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean, mean_of_packed_rows
+from hvd_gossip.mixing.products import matmul
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import inter_node_degrees, volume
 from hvd_gossip.mixing.work import Work
@@ -200,7 +201,7 @@ class MatrixMixer(Mixer):
         if (key := (x.device, x.dtype)) not in self._matrices:
             self._matrices[key] = weights_matrix(self._topology, *key)
         matrix = self._matrices[key]
-        return matrix @ x if isinstance(matrix, Tensor) else torch.from_numpy(matrix @ x.numpy())
+        return matmul(matrix, x) if isinstance(matrix, Tensor) else torch.from_numpy(matrix @ x.numpy())
 
     def _mix_buffer(self, buffer: Tensor) -> None:
         assert self._topology is not None

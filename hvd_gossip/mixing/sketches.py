@@ -23,6 +23,7 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.mixing.layout import Slot
+from hvd_gossip.mixing.products import add_product_, matmul
 
 __all__ = ["Fragments", "LowRank", "Sketches"]
 
@@ -198,8 +199,7 @@ class LowRank(Sketches):
             rest, products = self._parts(index, vector)
             torch.cat(self._rest[index], out=rest)
             for basis, matrix, product in zip(self._bases[index], self._matrices[index], products, strict=True):
-                # With `out`, autocast leaves the dtype alone.
-                torch.mm(basis, matrix, out=product)
+                matmul(basis, matrix, out=product)
         return vectors
 
     def cut(self, values: Sequence[Tensor], nbytes: int) -> list[Tensor]:
@@ -215,7 +215,7 @@ class LowRank(Sketches):
             rest, products = self._parts(index, difference.to(views[0].device))
             torch._foreach_add_(views, rest.split(list(map(len, views))), alpha=weight)
             for basis, matrix, product in zip(self._bases[index], self._matrices[index], products, strict=True):
-                matrix.addmm_(basis[: len(product)].T, product, alpha=weight)
+                add_product_(matrix, basis[: len(product)].T, product, weight)
 
 
 @lru_cache(maxsize=64)

@@ -24,6 +24,7 @@ from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.sim.event_queue import Event, EventQueue, to_seconds, to_ticks
 from hvd_gossip.sim.exchanges import Exchanges, StackedMomentum
 from hvd_gossip.sim.simulator import Simulator
+from hvd_gossip.utils.autocast import with_script_autocast, without_autocast
 
 __all__ = ["EventSimulator", "StepLoss"]
 
@@ -173,6 +174,7 @@ class EventSimulator:
             self._losses[ranks] = self.sim.gradients.compute(batches, keep=True)[ranks]
             self._batches.clear()
 
+    @without_autocast()
     def _occur(self, event: Event) -> None:
         """Note that a gradient is ready, or go on with exchanges."""
         if event[0] == "computed":
@@ -188,11 +190,12 @@ class EventSimulator:
         return next((rank for rank in self._ready if self.steps[rank] < limit), None)
 
     @torch.no_grad()
+    @without_autocast()
     def _update(self, rank: int) -> StepLoss:
         """Apply a replica's gradient, let its exchanges begin, and go on with the next gradient."""
         self.pace.wait_seconds[rank] += to_seconds(self.queue.now - self._ready.pop(rank))
         if rank in self._batches:
-            self._compute_gradients()
+            with_script_autocast(self._compute_gradients)()
         self.sim.clip_gradients(slice(rank, rank + 1))
         self.momentum.flow(rank)
         x, step = [buffer[rank] for buffer in self.sim.stack.buffers], int(self.steps[rank])

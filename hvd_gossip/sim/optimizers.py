@@ -31,6 +31,7 @@ from hvd_gossip.migrations.states import regroup_optimizer, unstack_optimizers
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack, mean
 from hvd_gossip.sim.template import Template
+from hvd_gossip.utils.autocast import with_script_autocast
 from hvd_gossip.utils.torch_internals import step_hooks, take_step_hooks, tensor_hooks
 
 __all__ = ["ELEMENTWISE", "LocalOptimizers", "OptimizerFactory"]
@@ -224,10 +225,11 @@ class LocalOptimizers:
         if feedback:
             feedback.before_update(optimizer, index, rows.stop - rows.start)
         with self._in_model(index, template) if template else nullcontext():
+            step = with_script_autocast(optimizer.step)
             if self._kept_weights[index].is_needed:
-                self._kept_weights[index].update(optimizer, optimizer.step)
+                self._kept_weights[index].update(optimizer, step)
             else:
-                optimizer.step()
+                step()
             if feedback:
                 feedback.after_update(optimizer, index)
             if calls_hooks:
@@ -328,7 +330,7 @@ def runs_user_code(optimizer: optim.Optimizer) -> bool:
 def call_hooks(hooks: Mapping[int, Callable[..., Any]], optimizer: optim.Optimizer) -> None:
     """Call step hooks with the arguments that `optimizer.step()` would pass. A hook may remove itself."""
     for hook in list(hooks.values()):
-        hook(optimizer, (optimizer,), {})
+        with_script_autocast(hook)(optimizer, (optimizer,), {})
 
 
 def twin_of(optimizer: optim.Optimizer) -> optim.Optimizer:

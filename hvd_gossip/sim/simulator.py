@@ -40,6 +40,7 @@ from hvd_gossip.sim.independence import check_independence
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
 from hvd_gossip.sim.stack import Stack, mean, recurrent_module
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.autocast import without_autocast
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.option_checks import check_number
 
@@ -251,7 +252,7 @@ class Simulator(Runner):
         self.check_graph()
         self.gradients.streams.steps = self.step_count
         losses = self.gradients.compute(batches)
-        with torch.no_grad():
+        with torch.no_grad(), without_autocast():
             if not self._has_stepped:
                 self._begin_training()
             self.begin_step()

@@ -34,6 +34,7 @@ from hvd_gossip.torch.engine.registry import (
 )
 from hvd_gossip.torch.engine.replica_copy import common_keys, counted_mean
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
+from hvd_gossip.utils.autocast import without_autocast
 from hvd_gossip.utils.tensors import buckets_of, norms
 from hvd_gossip.utils.torch_internals import non_persistent_buffers, own_buffers
 from hvd_gossip.utils.user_warning import warn_user
@@ -323,6 +324,7 @@ def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
 
 
 @torch.no_grad()
+@without_autocast()
 def consensus_distance(model: nn.Module) -> float:
     """Return how far the replicas are from their average. The result is identical on every rank.
 

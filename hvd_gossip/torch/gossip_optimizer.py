@@ -22,6 +22,7 @@ from hvd_gossip.torch.engine.registry import are_parameters_averaged
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.optimizer_templates import prepare_template
+from hvd_gossip.utils.autocast import with_script_autocast, without_autocast
 from hvd_gossip.utils.torch_internals import (
     disable_dynamo,
     is_creating_optimizer_state,
@@ -82,7 +83,9 @@ class GossipOptimizer(torch.optim.Optimizer):
         if not getattr(self, "state", True) and is_creating_optimizer_state():
             return super().step()
         mark_step_as_called(self)
-        return self.gossip.step(self.patched_step or super().step, closure)
+        with without_autocast():
+            update = with_script_autocast(self.patched_step or super().step)
+            return self.gossip.step(update, None if closure is None else with_script_autocast(closure))
 
     def synchronize(self) -> None:
         """Average the gradients now, if the algorithm averages gradients.

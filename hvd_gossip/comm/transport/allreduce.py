@@ -19,6 +19,7 @@ from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.traffic import Traffic, ring_share
+from hvd_gossip.utils.autocast import without_autocast
 from hvd_gossip.utils.profiling import profiled
 from hvd_gossip.utils.tensors import as_array, buckets_of
 
@@ -59,6 +60,7 @@ def mean_(world: World, tensor: Tensor, operation: str = "an average") -> Tensor
     return tensor.copy_(world.attempt(lambda: reduced(world, tensor, world.size, operation)))
 
 
+@without_autocast()
 def means_(world: World, tensors: Sequence[Tensor]) -> None:
     """Do `mean_` for floating-point tensors, many at once, because each sum makes all ranks wait for each other."""
     length = LINK_BUCKET_LENGTH if world.latency else NODE_BUCKET_LENGTH

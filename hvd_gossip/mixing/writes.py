@@ -25,6 +25,9 @@ __all__ = ["EarlyAverage", "Write", "WriteDetector", "has_same_bits"]
 
 REPLACING_PART = 0.1
 """A write replaces a parameter, or all of them, if it moves them by more than this part of their norm."""
+WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+COMPARED_WORDS = 1 << 25
+"""The number of words that a GPU compares at a time. Each needs a byte for its result."""
 
 _memcmp = ctypes.CDLL(None).memcmp
 _memcmp.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
@@ -35,7 +38,17 @@ def has_same_bits(a: Tensor, b: Tensor) -> bool:
     if not accelerator.is_on_device(a):
         # `torch.equal` compares one number at a time.
         return not _memcmp(a.data_ptr(), b.data_ptr(), a.nbytes)
-    return torch.equal(a.view(torch.uint8), b.view(torch.uint8))
+    # On a GPU, `torch.equal` stores a result for each value, so we compare whole words, a piece at a time.
+    first, second = as_words(a, b)
+    pairs = zip(first.split(COMPARED_WORDS), second.split(COMPARED_WORDS), strict=True)
+    return bool(torch.stack([(one == other).all() for one, other in pairs]).all())
+
+
+def as_words(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
+    """Return views of two contiguous tensors as vectors of the widest integers that their places and size allow."""
+    offsets = [tensor.storage_offset() * tensor.itemsize for tensor in (a, b)]
+    dtype = WORDS[math.gcd(max(WORDS), a.nbytes, *offsets)]
+    return a.view(-1).view(dtype), b.view(-1).view(dtype)
 
 
 class Write(NamedTuple):

@@ -204,7 +204,8 @@ def recommend_parser() -> Parser:
         "first unless another method is clearly faster. A second table ranks fixed graphs by their time per step; "
         "those that need more than --max_steps steps to reach consensus are listed last. Given the results of an "
         "experiment, rank its implementations by their measured steps instead. The default links are assumptions, "
-        "not measurements: 20 GB/s shared memory within a node and a 100 Gb/s network.",
+        "not measurements: NVLink of 300 GB/s within a node (20 GB/s for an experiment's results) and a 100 Gb/s "
+        "network.",
     )
     parser.add_option("graphs", nargs="*", type=str, default=[], help="graphs to rank (default: all that support n)")
     parser.add_option(

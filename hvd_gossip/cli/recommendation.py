@@ -13,7 +13,16 @@ from rich.table import Table
 
 from hvd_gossip.cli.graph_tables import check_size, format_number, format_rounds
 from hvd_gossip.graphs import plots
-from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
+from hvd_gossip.graphs.analysis.machine import (
+    INTRA_NODE,
+    NVLINK,
+    Link,
+    Machine,
+    describe_links,
+    format_bandwidth,
+    parse_link,
+    parse_links,
+)
 from hvd_gossip.graphs.analysis.methods import (
     DDP,
     DDP_16_BITS,
@@ -94,7 +103,9 @@ def read_runs(arguments: Any) -> ReportData | None:
 
 def rank_by_time(arguments: Any, data: ReportData) -> None:
     """Print the implementations of an experiment by their time to the target, and how the soonest is started."""
+    from hvd_gossip.dbench.modelled_time import clock_of
     from hvd_gossip.dbench.report import summary, time_to_target
+    from hvd_gossip.train.config import as_list
     from hvd_gossip.train.records.log import finite
 
     sentences, ranked = time_to_target.sentences(data), {n: time_to_target.arrivals(data, n) for n in data.scales}
@@ -118,6 +129,10 @@ def rank_by_time(arguments: Any, data: ReportData) -> None:
         # The order of their times may be chance, so they are listed in the order of the experiment.
         for arrival in sorted(tied, key=lambda arrival: arrival.group.number):
             print(printable(f"  {arrival.group.implementation}: {options_of(arrival.group.runs[0])}"))
+    clocks = [clock_of(run) for group in data.groups for run in group.runs if run.is_modelled]
+    notes = [line for clock in clocks for line in assumed_link(clock.ranks_per_node, as_list(clock.link), INTRA_NODE)]
+    for line in dict.fromkeys(notes):
+        print(line)
 
 
 def options_of(run: Run) -> str:
@@ -148,7 +163,7 @@ def rank_by_step(arguments: Any) -> None:
         "slowdown": arguments.slowdown or 1.0,
     }
     ranks_per_node = arguments.ranks_per_node or 1
-    links = parse_links(arguments.link)
+    links = parse_links(arguments.link, NVLINK)
     result = recommend(
         ranks_per_node=ranks_per_node, links=links, graphs=tuple(arguments.graphs), max_steps=arguments.max_steps, **job
     )
@@ -162,7 +177,7 @@ def rank_by_step(arguments: Any) -> None:
         print(f"computed for: {assumptions(arguments)}")
         if job["slowdown"] > 1:
             print("not ranked: --data.sharding balanced, with which a straggler costs only its own share")
-        print(printable(recommended_command(methods, result)))
+        print(printable(recommended_command(methods, result, assumed_link(ranks_per_node, arguments.link, NVLINK))))
         for name, reason in result.skipped.items():
             print(printable(f"skipped: {reason}" if name in reason else f"skipped: {name}: {reason}"))
     if arguments.plot:
@@ -179,7 +194,7 @@ def assumptions(arguments: Any) -> str:
         else "no computation at all" + " (assumed, so nothing overlaps; pass --compute or --runs)" * (compute is None),
         f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",
         "allreduce during the backward pass",
-        describe_links(arguments.ranks_per_node or 1, arguments.link),
+        describe_links(arguments.ranks_per_node or 1, arguments.link, NVLINK),
         f"few-bit kernels at {arguments.memory_bandwidth / 1e9:,.0f} GB/s"
         + " (assumed: half of an A100's peak)" * (arguments.memory_bandwidth == MEMORY_BANDWIDTH),
         f"{arguments.parameters or RESNET50_PARAMETERS:,.0f} parameters"
@@ -188,6 +203,19 @@ def assumptions(arguments: Any) -> str:
     if arguments.delayed_part is not None:
         parts.append(f"{100 * arguments.delayed_part:.0f} % of gossip's steps between nodes are late, as recorded")
     return "; ".join(parts)
+
+
+def assumed_link(ranks_per_node: int, links: list[str], default: Link) -> list[str]:
+    """Return a line on the bandwidth inside a node if it is used but was not given. It can decide the verdict."""
+    given = dict(map(parse_link, links))
+    if ranks_per_node == 1 or "bandwidth" in given.get("intra_node", {}):
+        return []
+    names = {NVLINK: "NVLink", INTRA_NODE: "PCIe or CPUs"}
+    other = INTRA_NODE if default == NVLINK else NVLINK
+    return [
+        f"  This assumes {format_bandwidth(default)} inside a node, as with {names[default]}. "
+        f"For {names[other]}, pass --link intra_node:bandwidth={other.bandwidth * 8e-9:.0f}Gbit."
+    ]
 
 
 def recommendation_json(methods: list[Method], result: Recommendation, n: int, epsilon: float, assumptions: str) -> str:
@@ -280,8 +308,8 @@ def _recommendation_row(choice: Choice) -> dict[str, object]:
     }
 
 
-def recommended_command(methods: list[Method], result: Recommendation) -> str:
-    """Return the commands that train with the best method and the best graph, and options with shorter steps."""
+def recommended_command(methods: list[Method], result: Recommendation, notes: list[str]) -> str:
+    """Return how to train with the best method, notes on it, the best graph, and options with shorter steps."""
     best = next(choice for choice in result.choices if not choice.graph.startswith("allreduce"))
     lines = [f"best: hvd-gossip train {methods[0].options}".rstrip()]
     if methods[0].name == DDP:
@@ -299,6 +327,7 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
             f"  It takes {methods[0].cost / fastest.cost:.2f} times as long as {fastest.name}. It needs no tuning, so "
             f"it comes first unless it takes {MARGIN:g} times as long."
         )
+    lines += notes
     lines.append(f"best fixed graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip())
     lines += _explain_rank(best, result.choices)
     if result.faster:

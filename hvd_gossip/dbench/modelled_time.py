@@ -23,7 +23,7 @@ from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import OWN, ClockConfig, OptimizerConfig, TrainConfig
 
-__all__ = ["delayed_part", "describe_machine", "machine_options", "mean_times", "on_machine"]
+__all__ = ["clock_of", "delayed_part", "describe_machine", "machine_options", "mean_times", "on_machine"]
 
 SAMPLED_STEPS = 32
 OVERLAP_RULE = (

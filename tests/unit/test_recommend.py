@@ -150,6 +150,28 @@ def test_the_command_says_what_it_assumes_and_names_the_default(capsys):
     assert "assumed" not in shown and "best: hvd.DistributedOptimizer without arguments" in shown
 
 
+def test_nodes_have_nvlink_by_default_and_the_verdict_says_so(capsys):
+    def verdict(*options):
+        job = "ring -n 32 --ranks_per_node 8 --compute 0.4 --parameters 1.3B --link 100Gbit"
+        main(["recommend", *job.split(), *options])
+        shown = capsys.readouterr().out
+        return shown[shown.index("best: ") : shown.index("best fixed graph")]
+
+    default = verdict()
+    assert default.startswith("best: hvd.DistributedOptimizer without arguments")
+    assert "2,400 Gbit/s inside a node, as with NVLink" in default
+    *_, option, value = default.split()
+    slow = verdict(option, value.removesuffix("."))
+    assert slow.startswith("best: PyTorch's DistributedDataParallel") and "inside a node" not in slow
+    assert "inside a node" not in verdict("--ranks_per_node", "1")
+
+
+def test_the_function_assumes_nvlink_and_the_clock_of_stored_runs_shared_memory():
+    nvlink = parse_links(["intra_node:bandwidth=2400Gbit"])
+    assert recommend(8, 1e8, 4, graphs=("ring",)) == recommend(8, 1e8, 4, nvlink, graphs=("ring",))
+    assert Machine().intra_node.bandwidth == parse_links([])["intra_node"].bandwidth == 20e9
+
+
 def ranked_methods(capsys, *arguments):
     main(["recommend", "ring", "--json", *arguments])
     return json.loads(capsys.readouterr().out)["methods"]
@@ -237,8 +259,11 @@ def test_a_graph_that_takes_the_same_time_is_not_called_faster(capsys):
     assert "is faster" not in capsys.readouterr().out
 
 
+SHARED_MEMORY = ("--link", "intra_node:bandwidth=20e9")
+
+
 def test_ddp_is_recommended_where_it_wins(capsys):
-    main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0"])
+    main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0", *SHARED_MEMORY])
     assert "best: PyTorch's DistributedDataParallel with its bf16_compress_hook\n" in capsys.readouterr().out
     main(["recommend", "ring", "-n", "16", "--compute", "0.1"])
     assert "best: PyTorch's DistributedDataParallel\n" in capsys.readouterr().out
@@ -349,7 +374,7 @@ def test_ada_says_which_part_of_its_run_is_counted(n, ranks_per_node, graph, exp
     ],
 )
 def test_the_command_says_why_a_slower_row_comes_first(capsys, arguments, expected, has_allreduce):
-    main(["recommend", *arguments.split()])
+    main(["recommend", *arguments.split(), *SHARED_MEMORY])
     shown = capsys.readouterr().out
     assert expected in shown
     assert ("allreduce (ring) is about as fast or faster" in shown) == has_allreduce

@@ -132,6 +132,8 @@ def test_page_and_terminal_give_the_scores_and_then_the_times_for_the_machine_th
     assert (
         capsys.readouterr().out.splitlines()[-1] == "best for 4 replicas: add --algorithm allreduce to hvd-gossip train"
     )
+    main(["recommend", "--runs", str(folder), "--ranks_per_node", "2"])
+    assert "assumes 160 Gbit/s inside a node" in capsys.readouterr().out.splitlines()[-1]
     main(["report", str(folder), "--clock.link", "inter_node:latency=0.5"])
     shown = capsys.readouterr().out
     assert "32 Gbit/s and 500,000 µs" in shown and "time on another machine" in shown

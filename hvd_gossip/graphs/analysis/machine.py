@@ -11,7 +11,17 @@ from typing import Any
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number
 
-__all__ = ["INTER_NODE", "INTRA_NODE", "Link", "Machine", "describe_links", "parse_link", "parse_links"]
+__all__ = [
+    "INTER_NODE",
+    "INTRA_NODE",
+    "NVLINK",
+    "Link",
+    "Machine",
+    "describe_links",
+    "format_bandwidth",
+    "parse_link",
+    "parse_links",
+]
 
 BIT_RATE = re.compile(r"(\d+\.?\d*) ?([kmgtKMGT])(?:bit|bit/s|bps|b/s)")
 """A bandwidth as networks are sold, such as 1Gbit or 100Mbps."""
@@ -46,6 +56,11 @@ class Link:
 
 INTRA_NODE = Link(latency=0.5e-6, bandwidth=20e9, overhead=0.5e-6)
 INTER_NODE = Link(latency=2e-6, bandwidth=12.5e9, overhead=0.5e-6)
+NVLINK = Link(latency=0.5e-6, bandwidth=300e9, overhead=0.5e-6)
+"""The link between the A100s of a node, which `recommend` assumes.
+
+The simulator's clock assumes shared memory instead, because its stored runs record only the links that were given.
+"""
 
 
 @dataclass(frozen=True)
@@ -88,11 +103,12 @@ def parse_link(text: str) -> tuple[str, dict[str, Any]]:
     return name, options
 
 
-def parse_links(texts: Iterable[str]) -> dict[str, Link]:
+def parse_links(texts: Iterable[str], intra_node: Link = INTRA_NODE) -> dict[str, Link]:
     """Return the links that spec strings describe, with the default values where a string gives none.
 
     Args:
         texts: `intra_node:latency=…,bandwidth=…,overhead=…` or the same for `inter_node`; see `Link` for the units.
+        intra_node: the default link inside a node.
 
     Returns:
         The links "intra_node" and "inter_node".
@@ -104,7 +120,7 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
         >>> parse_links(["inter_node:bandwidth=25e9"])["inter_node"].bandwidth
         25000000000.0
     """
-    links, given = {"intra_node": INTRA_NODE, "inter_node": INTER_NODE}, set[str]()
+    links, given = {"intra_node": intra_node, "inter_node": INTER_NODE}, set[str]()
     for text in texts:
         name, options = parse_link(text)
         if name[0].isdigit():
@@ -121,17 +137,28 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
     return links
 
 
-def describe_links(ranks_per_node: int, texts: Sequence[str]) -> str:
+def format_bandwidth(link: Link) -> str:
+    """Return the bandwidth of a link in Gbit/s, to three digits.
+
+    Example:
+        >>> format_bandwidth(NVLINK)
+        '2,400 Gbit/s'
+    """
+    rounded = float(f"{link.bandwidth * 8e-9:.3g}")
+    return f"{rounded:,g} Gbit/s"
+
+
+def describe_links(ranks_per_node: int, texts: Sequence[str], intra_node: Link = INTRA_NODE) -> str:
     """Return in words the nodes and the links that spec strings describe, and which are assumptions.
 
     Example:
         >>> describe_links(1, ["inter_node:bandwidth=125e6"])
         '1 rank on each node, 1 Gbit/s and 2 µs between nodes'
     """
-    links, given = parse_links(texts), {parse_link(text)[0] for text in texts}
+    links, given = parse_links(texts, intra_node), {parse_link(text)[0] for text in texts}
     places = {"inter_node": "between nodes"} | ({"intra_node": "inside a node"} if ranks_per_node > 1 else {})
     parts = [
-        f"{links[name].bandwidth * 8e-9:.3g} Gbit/s and {1e6 * links[name].latency:,g} µs {place}"
+        f"{format_bandwidth(links[name])} and {1e6 * links[name].latency:,g} µs {place}"
         + " (assumed)" * (name not in given)
         for name, place in places.items()
     ]

@@ -36,7 +36,7 @@ LATE_BYTES = 103
 CHECK_BYTES = 8
 """Each rank of a node reads all of its gradients twice, to check that they are unchanged."""
 HOST_SECONDS = 17e-3
-"""The host's time for a step of a small model with about 160 tensors. All such figures come from `host_time.py`."""
+"""The host's time for a step of a small model with about 160 tensors."""
 STAGE_SECONDS = 17e-12
 """What each parameter adds to that in each stage."""
 IDLE_SECONDS = 1.3e-3

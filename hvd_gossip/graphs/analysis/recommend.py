@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon, consensus_rate, rounds_to_consensus
 from hvd_gossip.graphs.analysis.cost import Cost, group_cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
-from hvd_gossip.graphs.analysis.machine import Link, Machine
+from hvd_gossip.graphs.analysis.machine import NVLINK, Link, Machine
 from hvd_gossip.graphs.analysis.step_time import StepTimes
 from hvd_gossip.graphs.fitted_ada import ADA, Length, dense_start, fitted_ada
 from hvd_gossip.graphs.registry import schedule
@@ -152,7 +152,7 @@ def recommend(
         n: the number of replicas.
         parameters: the number of parameters of the model.
         ranks_per_node: the number of replicas on a node.
-        links: the links "intra_node" and "inter_node" (default: those of `Machine`, which are assumptions).
+        links: the links "intra_node" and "inter_node" (default: NVLink of 300 GB/s, and a network of 100 Gb/s).
         epsilon: the fraction of the disagreement that is left at consensus.
         bytes_per_parameter: the size of a parameter in a message.
         graphs: the spec strings of the graphs to compare (default: `CANDIDATES`).
@@ -166,7 +166,7 @@ def recommend(
 
     Example:
         >>> recommend(64, 25.6e6, ranks_per_node=4).choices[0].graph
-        'allreduce (ring)'
+        'one_peer_exponential'
     """
     n = check_replicas("recommend", n)
     check_epsilon(epsilon)
@@ -176,7 +176,7 @@ def recommend(
         raise ValueError(f"slowdown = {slowdown:g} requires `compute`, the seconds of computation per step.")
     for name in links or {}:
         spec_string.check_choice("link", name, ("intra_node", "inter_node"))
-    machine = Machine(ranks_per_node, **(links or {}))
+    machine = Machine(ranks_per_node, **{"intra_node": NVLINK, **(links or {})})
     training = Training(n, machine, parameters, bytes_per_parameter, compute, epsilon, seed, slowdown)
     choices, skipped = list(_allreduce_choices(training)), {}
     for text in (graphs,) if isinstance(graphs, str) else graphs or CANDIDATES:

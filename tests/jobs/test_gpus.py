@@ -1,47 +1,149 @@
 """What users of GPUs run, on CPUs with Gloo: the check of a machine, and training by another transport."""
 
+import importlib
+import io
 import json
 import re
 import shutil
+import time
+from types import SimpleNamespace
 
 import pytest
 import torch
-from harness import ROOT, SCRIPTS, SMALL, check_refusals, finish, records, start
+from harness import LIMIT, ROOT, SCRIPTS, SMALL, Job, check_refusals, finish, records, start
 
 OPTIONS = [*SMALL, "--graph", "random_ring", "--device", "cpu", "--progress", "lines"]
 CHECK = ROOT / "mpi_scripts" / "benchmarks" / "gpu_check.sh"
+WITHOUT_GPU = {"CUDA_VISIBLE_DEVICES": ""}
+
+
+def check_machine(folder, *options, **environment):
+    process = start(0, "bash", CHECK, folder / "check.txt", *options, **WITHOUT_GPU, **environment)
+    # The script has a time limit of its own.
+    out, err = process.communicate(timeout=480)
+    assert out == (folder / "check.txt").read_text(), err
+    return Job(process.returncode, out, err)
+
+
+def verdicts(text):
+    return re.findall(r"^(PASS|FAIL|XFAIL|SKIP) (\S+): (.*)", text, re.MULTILINE)
+
+
+@pytest.fixture
+def driver(monkeypatch):
+    """The modules of the check's driver."""
+    monkeypatch.syspath_prepend(CHECK.parent)
+    names = ("jobs", "machine", "plan", "report")
+    return SimpleNamespace(**{name: importlib.import_module(f"gpu_checks.{name}") for name in names})
+
+
+def run_job(driver, job, check_seconds=LIMIT, seconds=3 * LIMIT):
+    file = io.StringIO()
+    limits = driver.jobs.Limits(time.monotonic() + seconds, check_seconds)
+    driver.jobs.run_jobs([job], 2, limits, driver.report.Report(file))
+    return file.getvalue()
+
+
+def faulty_job(driver, python, *checks):
+    command = ["mpirun", "-n", "2", *python, str(SCRIPTS / "faulty_checks.py"), str(CHECK.parent), *checks]
+    return driver.jobs.Job("faulty", command, checks, 2, environment=WITHOUT_GPU)
+
+
+@pytest.mark.slow
+def test_the_check_of_a_machine_passes_on_cpus(driver, tmp_path):
+    out = check_machine(tmp_path).check().out
+    passed = {check for word, check, _ in verdicts(out) if word == "PASS"}
+    skipped = {check for word, check, _ in verdicts(out) if word == "SKIP"}
+    checks = set(driver.plan.select([]))
+    assert skipped == set(driver.plan.select(["direct", "memory", "waits", "speed", "steps", "tests"]))
+    assert passed == checks - skipped
+    assert passed <= set(re.findall(r"^TIME (\S+): [\d.]+ s$", out, re.MULTILINE))
+    for line in (
+        "PASS torch/values: random_ring, .* by gloo",
+        "PASS staged/values: random_ring, .* by mpi",
+        "PASS torch/means: 4 bits between nodes: 4",
+        "PASS hook/ddp: 4 bits with compression auto: 4",
+        "PASS train/ada: the same command resumes it: . of 3 epochs",
+        r"\d+ passed, 0 failed, 0 failed as expected",
+        "no GPU .* PyTorch ",
+        "CPUs cannot show: NCCL",
+    ):
+        assert re.search(f"^{line}", out, re.MULTILINE), out
 
 
 @pytest.mark.exhaustive
-def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
-    out, _ = (process := start(0, "bash", CHECK, tmp_path / "check.txt")).communicate(timeout=600)
-    assert process.returncode == 0 and out == (tmp_path / "check.txt").read_text(), out
-    assert re.search(r"^--transport auto +(mpi|nccl)$", out, re.MULTILINE)
-    for verdict in ("values on random_ring", "algorithm push_sum", "overlap of dpsgd", "resume", "no memory on other"):
-        assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
-    assert len(re.findall("^PASS (mean gradient|equal replicas), compression int4", out, re.MULTILINE)) >= 4
-    assert re.search("by (gloo|nccl) ", out) and "by mpi" in out
-    for verdict in ("4-bit kernels give the CPU's bits", "gossip in few bits", "edits through", "equal replicas with"):
-        assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
+def test_the_check_times_steps_on_the_ranks_of_a_launcher(tmp_path):
+    options = ["--only", "speed", "steps", "hook", "torch/means", "sharded/fsdp"]
+    out = check_machine(tmp_path, *options, HVD_GOSSIP_LAUNCHER="mpirun -n 2").check().out
+    assert "SKIP sharded/fsdp: sharded replicas need an even number of at least 4 ranks, but there are 2" in out
+    assert re.search("^(FASTER|EQUAL|SLOWER) speed/exchanges: 1 MB, one peer: ", out, re.MULTILINE)
     for method in ("default, int4", "DDP with int4_hook"):
-        assert re.search(
-            f"^(FASTER|EQUAL|SLOWER) step with AdamW, {method}: .* of DDP with its bf16", out, re.MULTILINE
-        )
-    if torch.cuda.device_count() in (0, 4, 8):
-        for transport in ("(gloo|nccl)", "mpi"):
-            assert re.search(f"^PASS sharded replicas with the default: .* by {transport}", out, re.MULTILINE)
+        assert re.search(f"^(FASTER|EQUAL|SLOWER) steps/adamw: {method}: .* of DDP with its bf16", out, re.MULTILINE)
+        assert f"PASS steps/adamw: equal replicas with {method}" in out
 
 
-@pytest.mark.exhaustive
-def test_the_check_times_both_ways_to_simulate(run):
-    out = run(1, CHECK.with_suffix(".py"), "simulation").check().out
-    assert len(re.findall("^PASS ", out, re.MULTILINE)) == 2
-    assert re.search("^(FASTER|EQUAL|SLOWER) simulation of .* vmap: .* of one by one", out, re.MULTILINE)
+def test_a_check_that_raises_or_crashes_hides_no_other(driver, python):
+    job = faulty_job(driver, python, "raises", "passes", "crashes", "differs", "known", "mended")
+    found = verdicts(out := run_job(driver, job))
+    words = ["PASS", "FAIL", "PASS", "FAIL", "FAIL", "XFAIL", "FAIL"]
+    assert [(word, check) for word, check, _ in found] == list(zip(words, ["raises", *job.checks], strict=True)), out
+    assert "RuntimeError: no luck" in found[1][2]
+    assert found[4][2].endswith("(rank 1)")
 
 
-def test_the_check_of_sharded_replicas_says_why_it_is_skipped(run):
-    job = run(2, CHECK.with_suffix(".py"), "sharded").check()
-    assert "SKIP all: sharded replicas need an even number of at least 4 ranks, but there are 2" in job.out
+def test_a_check_that_hangs_is_ended_and_hides_no_other(driver, python):
+    out = run_job(driver, faulty_job(driver, python, "hangs", "passes"), check_seconds=8)
+    assert verdicts(out) == [("FAIL", "hangs", "no end within 8 s"), ("PASS", "passes", "claim: seen")], out
+    assert re.search(r"faulty_checks.py\", line \d+ in hangs", out)
+
+
+def test_checks_fail_when_the_time_for_all_is_over(driver, python):
+    found = verdicts(run_job(driver, faulty_job(driver, python, "hangs", "passes"), seconds=2))
+    assert [(word, check) for word, check, _ in found] == [("FAIL", "hangs"), ("FAIL", "passes")]
+    assert all("the time for all checks is over" in text for _, _, text in found)
+
+
+def test_each_test_for_gpus_is_a_verdict(driver, python, tmp_path):
+    shutil.copy(SCRIPTS / "faulty_gpu_tests.py", tests := tmp_path / "test_faulty.py")
+    command = [*python, driver.plan.RANKS, f"--tests={tests}"]
+    out = run_job(driver, driver.jobs.Job("tests", command, [], 1))
+    assert verdicts(out) == [
+        ("FAIL", "tests::test_fails", "ValueError: wrong"),
+        ("FAIL", "tests::test_crashes", "the job ended with status 3"),
+        ("SKIP", "tests::test_skips", "not here"),
+        ("XFAIL", "tests::test_is_known_to_fail", "not yet"),
+        ("PASS", "tests::test_passes", "passed"),
+    ], out
+
+
+@pytest.mark.parametrize("gpus", [1, 4])
+def test_ranks_share_the_gpu_only_if_there_is_one(driver, tmp_path, gpus):
+    planner = driver.plan.Planner(driver.machine.Machine(["H200"] * gpus, [], 16, []), 16, tmp_path, False)
+    skipped = [check for check in driver.plan.select([]) if planner.add(check, is_named=False)]
+    assert skipped == (["speed/exchanges", "steps/adamw"] if gpus == 1 else [])
+    for job in planner.jobs():
+        is_alone = job.name == "simulation" or (job.name.startswith("tests/") and not job.name.endswith("@nccl"))
+        assert (driver.plan.SHARED_GPU in job.command) == (gpus == 1 and not is_alone)
+
+
+def test_ranks_that_share_a_gpu_are_hosts_for_nccl_and_nodes_for_the_package(run):
+    script = [SCRIPTS / "describes_nodes.py", "-m", "--ranks_per_node=3"]
+    job = run(4, CHECK.with_name("shared_gpu.py"), "--ranks_per_node", "2", *script).check()
+    assert json.loads(job.out.splitlines()[-1]) == {
+        "arguments": script[1:],
+        "nodes": [0, 0, 2, 2],
+        "nodes of the hook": [0, 0, 2, 2],
+        "places": [[0, 0], [0, 1], [1, 0], [1, 1]],
+        "mesh": [[0, 1], [2, 3]],
+        "bits": 4,
+        "hosts": 4,
+    }
+    assert "Warning" not in job.err
+
+
+def test_a_wrong_size_of_emulated_nodes_is_refused(run):
+    job = run(0, "-c", "import hvd_gossip.torch as hvd; hvd.init()", HVD_GOSSIP_EMULATED_NODE_SIZE="0")
+    assert job.status and "HVD_GOSSIP_EMULATED_NODE_SIZE must be a positive number of ranks, but is '0'" in job.err
 
 
 @pytest.mark.exhaustive
@@ -60,8 +162,14 @@ def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
 
 
 def test_the_check_fails_where_its_jobs_do(tmp_path):
-    job = finish(start(0, "bash", CHECK, tmp_path / "check.txt", HVD_GOSSIP_LAUNCHER="false"))
-    assert job.status == 1 and "FAIL speed: status 1" in job.out and "0 passed" in job.out
+    job = check_machine(tmp_path, HVD_GOSSIP_LAUNCHER="false")
+    assert job.status == 1 and "\n0 passed" in job.out
+    assert "FAIL speed/exchanges: its job did not start: the job ended with status 1" in job.out
+
+
+def test_the_check_refuses_an_unknown_name(tmp_path):
+    job = finish(start(0, "bash", CHECK, tmp_path / "check.txt", "--only", "torch/means", "maens"))
+    assert job.status == 2 and "no part or check is named maens." in job.err
 
 
 def test_a_run_names_its_transport_and_goes_on_with_another(train, tmp_path):

@@ -58,6 +58,7 @@ __all__ = [
     "create_nccl",
     "create_optimizer_state",
     "current_scale",
+    "current_stream_id",
     "disable_dynamo",
     "end_batch",
     "find_data_parallel",
@@ -279,6 +280,11 @@ def backward_loss() -> Tensor | None:
 def _call_uncompiled(callback: Callable[[], None]) -> None:
     """Dynamo would trace a callback if the script calls `backward` in a compiled function."""
     callback()
+
+
+def current_stream_id(device: torch.device) -> int:
+    """Return a number that identifies the current stream of a GPU. `torch.cuda.current_stream` takes microseconds."""
+    return torch._C._cuda_getCurrentRawStream(device.index)
 
 
 def call_after_backward(callback: Callable[[], None]) -> None:

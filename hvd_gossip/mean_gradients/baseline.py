@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import torch
@@ -63,12 +63,9 @@ class Baseline(ABC):
     _reducer: Reducer
     _ranks: CollectiveChecks | None = None
 
-    def __init__(self, parameters: Sequence[Tensor], network: RankNetwork, factor: int) -> None:
-        self._parameters = list(parameters)
+    def __init__(self, network: RankNetwork, factor: int) -> None:
         self._network = network
         self._factor = factor
-        # The last mean of each parameter, by index. Holding it keeps other tensors from getting its address.
-        self._means: dict[int, Tensor] = {}
 
     @abstractmethod
     def _vote(self, is_outdated: bool, flags: Sequence[bool]) -> tuple[bool, list[bool]]:
@@ -80,7 +77,6 @@ class Baseline(ABC):
 
     def begin_pass(self, passes_per_step: int) -> Receiver:
         """Return the function that takes the gradients of a backward pass."""
-        self._forget_replaced_means()
         return self._reducer.begin_pass(passes_per_step)
 
     def discard(self) -> None:
@@ -103,32 +99,9 @@ class Baseline(ABC):
             is_outdated, (overflow, *kinds) = self._vote(not reducer.start(), own)
             reducer.complete(is_outdated)
             means = reducer.unpacked_means()
-            self._release_gradients()
             reducer.commit(kinds, 0, self._ranks, self._factor)
         reducer.check_edits(may_edit)
-        gradients = self._dense_gradients(range(len(self._parameters)))
-        self._means = {index: gradient.detach() for index, gradient in gradients.items()}
         return extremes(means), overflow
-
-    def _dense_gradients(self, indices: Iterable[int]) -> dict[int, Tensor]:
-        gradients = {index: self._parameters[index].grad for index in indices}
-        return {index: g for index, g in gradients.items() if g is not None and g.layout is torch.strided}
-
-    def _forget_replaced_means(self) -> None:
-        """Keep only the means whose memory is still that of the gradient, as with `set_to_none=False`."""
-        gradients = self._dense_gradients(self._means)
-        means = self._means
-        self._means = {i: means[i] for i, gradient in gradients.items() if gradient.data_ptr() == means[i].data_ptr()}
-
-    def _release_gradients(self) -> None:
-        """Let the mean go into new tensors, since a script may have kept its local gradients or assigned its own."""
-        self._forget_replaced_means()
-        for index, parameter in enumerate(self._parameters):
-            gradient = parameter.grad
-            # Optimizers such as AdaHessian differentiate the gradients of `backward(create_graph=True)` again.
-            if gradient is not None and not gradient.requires_grad and index not in self._means:
-                parameter.grad = None
-        self._means = {}
 
 
 class HorovodBaseline(Baseline):
@@ -139,7 +112,7 @@ class HorovodBaseline(Baseline):
     def __init__(
         self, world: World, parameters: Sequence[Tensor], mixer: AllreduceMixer, network: RankNetwork, factor: int
     ) -> None:
-        super().__init__(parameters, network, factor)
+        super().__init__(network, factor)
         rounds = partial(HorovodRounds, world, mixer)
         self._reducer = Reducer(world, dict(enumerate(parameters)), network, rounds, HOROVOD_PART, HOROVOD_MIN_SCALE)
 
@@ -160,7 +133,7 @@ class ThreadBaseline(Baseline):
     def __init__(
         self, world: World, parameters: Sequence[Tensor], mixer: AllreduceMixer, network: RankNetwork, factor: int
     ) -> None:
-        super().__init__(parameters, network, factor)
+        super().__init__(network, factor)
         mixer.prepare_buckets()
         network.allreduce = mixer.mean_of_bucket
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))

@@ -11,9 +11,10 @@ from torch import Tensor
 
 from hvd_gossip.mixing.layout import Layout, Slot, alias
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.tensors import is_packed
 from hvd_gossip.utils.torch_internals import count_tensors
 
-__all__ = ["Claim", "FlatGradients", "FlatParameters"]
+__all__ = ["Claim", "FlatGradients", "FlatParameters", "write_gradients"]
 
 
 _owners: weakref.WeakValueDictionary[int, Claim] = weakref.WeakValueDictionary()
@@ -29,7 +30,7 @@ def unaliased(parameters: Sequence[Tensor]) -> list[bool]:
     return [count_tensors(s) <= users[id(s)] and not (s.device.type == "cpu" and s.is_shared()) for s in storages]
 
 
-def is_packed(parameter: Tensor) -> bool:
+def is_in_larger_storage(parameter: Tensor) -> bool:
     """Return whether a parameter is a part of a larger storage on a GPU.
 
     cuDNN packs the weights of a recurrent layer in this way. If they moved, it would warn and pack them in every pass.
@@ -131,7 +132,7 @@ class FlatParameters(Claim):
 
     def _may_move(self, index: int) -> bool:
         parameter = self.parameters[index]
-        if _owners.get(id(parameter), self) is not self or self._is_taken(index) or is_packed(parameter):
+        if _owners.get(id(parameter), self) is not self or self._is_taken(index) or is_in_larger_storage(parameter):
             return False
         return torch.empty_like(parameter, device="meta").stride() == self._views[index].stride()
 
@@ -203,8 +204,30 @@ class FlatParameters(Claim):
         return list(map(id, parameters)) == self._ids and self._find_fitting(outside) == outside
 
 
+def write_gradients(parameters: Sequence[Tensor], values: Sequence[Tensor | None]) -> None:
+    """Copy values to `.grad`, in place if possible, because scripts and CUDA graphs may hold these tensors."""
+    targets = []
+    sources = []
+    for parameter, value in zip(parameters, values, strict=True):
+        gradient = parameter.grad
+        if value is None:
+            parameter.grad = None
+        elif value.is_sparse:
+            parameter.grad = value.to(parameter.dtype)
+        elif gradient is not None and is_packed(gradient):
+            # A write through `data` leaves a gradient's history as it is.
+            targets.append(gradient.data)
+            sources.append(value)
+        else:
+            with torch.inference_mode(False):
+                # Fused optimizers expect the parameter's memory format.
+                parameter.grad = torch.empty_like(parameter).copy_(value)
+    if targets:
+        torch._foreach_copy_(targets, sources)
+
+
 class FlatGradients:
-    """Gradients gathered into flat buffers for an exchange, and given back as views of them.
+    """Gradients that are gathered into flat buffers for an exchange, and then copied back.
 
     Two flags for each parameter travel behind the gradients: whether it has one, and whether that is sparse. A
     parameter that no replica has a gradient for keeps none, so that its optimizer skips it.
@@ -246,7 +269,7 @@ class FlatGradients:
                 views[place].zero_()
             elif gradient.is_sparse:
                 views[place].copy_(gradient.to_dense())
-            elif gradient.data_ptr() != views[place].data_ptr():
+            else:
                 dense[place] = gradient
         if dense:
             torch._foreach_copy_([views[place] for place in dense], list(dense.values()))
@@ -259,16 +282,14 @@ class FlatGradients:
                 where that is not zero.
         """
         for index, members in enumerate(self._layout.members):
-            parameters = [self.parameters[i] for i in members]
-            # `module.to` replaces the data of the very tensor that a parameter has as its gradient.
-            views = [self._views[i].detach() for i in members]
-            for place, parameter in enumerate(parameters):
-                if parameter.stride() != views[place].stride():
-                    # Fused optimizers expect the memory format that a script has given the parameter since.
-                    views[place] = torch.empty_like(parameter).copy_(views[place])
-            for parameter, view, (present, sparse) in zip(parameters, views, self._read_flags(index), strict=True):
-                present = present or (not shared and bool(view.any()))
-                parameter.grad = (view.to_sparse(1) if sparse else view) if present else None
+            values: list[Tensor | None] = []
+            for member, (present, sparse) in zip(members, self._read_flags(index), strict=True):
+                view = self._views[member]
+                if present or (not shared and bool(view.any())):
+                    values.append(view.to_sparse(1) if sparse else view)
+                else:
+                    values.append(None)
+            write_gradients([self.parameters[member] for member in members], values)
 
     def _read_flags(self, index: int) -> Sequence[Sequence[bool]]:
         """Return for each parameter of a buffer whether any replica has a gradient, and whether any is sparse."""

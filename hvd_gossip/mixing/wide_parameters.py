@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
+from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters, write_gradients
 from hvd_gossip.mixing.layout import Slot, kind_of
 
 __all__ = ["WideParameters", "is_narrow"]
@@ -103,4 +103,4 @@ class WideGradients(FlatGradients):
     def scatter(self, shared: bool = True) -> None:
         super().scatter(shared)
         for parameter, copy in self._pairs:
-            parameter.grad = None if copy.grad is None else copy.grad.to(parameter.dtype)
+            write_gradients([parameter], [copy.grad])

@@ -38,9 +38,10 @@ def grads(parameters: list[nn.Parameter]) -> list[Tensor]:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_gradients_come_back_as_aligned_views(dtype: torch.dtype) -> None:
+def test_gradients_come_back_in_their_own_tensors(dtype: torch.dtype) -> None:
     parameters = parameters_of(dtype)
     before = give_gradients(parameters)
+    tensors = grads(parameters)
     flat = FlatGradients(parameters)
     (buffer,) = flat.gather()
     assert buffer.dtype == dtype
@@ -49,9 +50,7 @@ def test_gradients_come_back_as_aligned_views(dtype: torch.dtype) -> None:
     for parameter, gradient, value in zip(parameters, grads(parameters), before, strict=True):
         assert torch.equal(gradient, value)
         assert (gradient.shape, gradient.stride()) == (parameter.shape, parameter.stride())
-        if gradient.numel():
-            assert gradient.untyped_storage().data_ptr() == buffer.untyped_storage().data_ptr()
-            assert gradient.data_ptr() % 64 == 0
+    assert list(map(id, grads(parameters))) == list(map(id, tensors))
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -159,8 +158,8 @@ def test_a_sparse_gradient_elsewhere_makes_it_sparse_here() -> None:
     assert torch.equal(other.grad.to_dense(), expected / 2)
 
 
-def test_gathering_again_after_backward_into_the_views() -> None:
-    """The second backward adds to the views in place, as training without zero_grad(set_to_none=True) does."""
+def test_gathering_again_after_another_backward_pass() -> None:
+    """The second backward adds to the gradients in place, as training without zero_grad(set_to_none=True) does."""
     model = nn.Linear(3, 2)
     flat = FlatGradients(list(model.parameters()))
     inputs = torch.arange(6.0).view(2, 3)

@@ -64,5 +64,6 @@ class GradientExchange:
         # Optimizers such as AdaHessian differentiate the gradients of `backward(create_graph=True)` again.
         for parameter, gradient in with_graph:
             assert parameter.grad is not None
-            gradient.data = parameter.grad.clone()
-            parameter.grad = gradient
+            if parameter.grad is not gradient:
+                gradient.data = parameter.grad
+                parameter.grad = gradient

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Protocol
 
@@ -104,7 +105,10 @@ class BackwardPasses:
         self._in_this_pass: dict[int, Tensor] = {}
         self._finished = 0
         self._is_superseded = False
-        self._first: Tensor | None = None
+        self._parameters: list[Tensor] = []
+        self._captured_gradients: list[tuple[Tensor, Tensor | None]] = []
+        # Autograd has a thread for each device, and they all run our hooks.
+        self._lock = threading.RLock()
         self._hooks: dict[int, RemovableHandle] = {}
         weakref.finalize(self, remove_hooks, self._hooks).atexit = False
 
@@ -120,7 +124,8 @@ class BackwardPasses:
         self._forget_counts()
         remove_hooks(self._hooks)
         self._is_superseded = False
-        self._first = next(iter(parameters), None)
+        self._parameters = list(parameters)
+        self._captured_gradients = []
         for parameter in parameters:
             key = id(parameter)
             if (earlier := _watchers.get(key)) and key in earlier._hooks:
@@ -141,16 +146,17 @@ class BackwardPasses:
             passes = reference()
             if passes is None:
                 return
-            is_extra = key in passes._counts and passes._counts[key] >= passes.allowed
-            # A pass that raises an exception never ends, so only its id tells that another pass has begun.
-            is_new = is_dynamo_compiling() or not passes._in_this_pass or backward_id() > passes._backward_id
-            if is_new and not passes._begin_pass(key, parameter, is_extra):
-                return
-            if is_extra and not passes.is_lenient:
-                passes._check_extra_pass()
-            if passes._receiver is not None:
-                passes._receiver(key)
-            passes._in_this_pass[key] = parameter
+            with nullcontext() if is_dynamo_compiling() else passes._lock:
+                is_extra = key in passes._counts and passes._counts[key] >= passes.allowed
+                # A pass that raises an exception never ends, so only its id tells that another pass has begun.
+                is_new = is_dynamo_compiling() or not passes._in_this_pass or backward_id() > passes._backward_id
+                if is_new and not passes._begin_pass(key, parameter, is_extra):
+                    return
+                if is_extra and not passes.is_lenient:
+                    passes._check_extra_pass()
+                if passes._receiver is not None:
+                    passes._receiver(key)
+                passes._in_this_pass[key] = parameter
 
         return count
 
@@ -160,11 +166,13 @@ class BackwardPasses:
         is_first = not self._in_this_pass
         if is_eager and is_first and accelerator.is_capturing(parameter):
             self.is_captured = True
+            self._captured_gradients = []
             return False
         if is_extra and not self.is_lenient:
             self._check_extra_pass()
         self._receiver = listener.before_backward() if is_eager and (listener := self._listener()) else None
         if is_first:
+            self._captured_gradients = []
             # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
             self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
             self.is_unused = True
@@ -186,13 +194,26 @@ class BackwardPasses:
 
     def check_cuda_graphs(self, overlaps: bool) -> None:
         """Refuse a step inside a CUDA graph, and captured passes if the averages overlap with computation."""
-        if self._first is not None and accelerator.is_capturing(self._first):
+        if self._parameters and accelerator.is_capturing(self._parameters[0]):
             raise RuntimeError(
                 "An average cannot be captured in a CUDA graph. Capture only the forward and backward passes, without "
                 "`overlap`, and clip and step after each replay."
             )
         if self.is_captured and overlaps:
             raise RuntimeError("`overlap` cannot be combined with CUDA graphs, whose replays run no hooks. Remove it.")
+
+    def remember_captured_gradients(self) -> None:
+        """Let the end of the step give back the gradients of a CUDA graph, whose replays write no other tensors.
+
+        An exchange writes in place, but it has to replace gradients that are sparse, missing or discarded.
+        """
+        if self.is_captured and not self._captured_gradients:
+            self._captured_gradients = [(parameter, parameter.grad) for parameter in self._parameters]
+
+    def _restore_captured_gradients(self) -> None:
+        for parameter, gradient in self._captured_gradients:
+            parameter.grad = gradient
+        self._captured_gradients = []
 
     def _check_extra_pass(self) -> None:
         if self.is_strict and not self._is_in_step:
@@ -323,6 +344,7 @@ class BackwardPasses:
                 f"call loss.backward(inputs=list_of_its_parameters).{SKIPPING}"
             )
         self.reset()
+        self._captured_gradients = []
         self.clipping = None
         if self.stage is Stage.READ:
             self.stage = Stage.OWN
@@ -385,6 +407,8 @@ class BackwardPasses:
             self.is_unused = False
             self.clipping = None
             self.reset(Stage.OWN)
+            if not was_in_step:
+                self._restore_captured_gradients()
         if self.clips_mean:
             self.warnings.end_step()
 
@@ -396,6 +420,7 @@ class NextPass:
         self._method = weakref.WeakMethod(method)
         self._hooks: dict[int, RemovableHandle] = {}
         self._nodes: list[Node] = []
+        self._lock = threading.Lock()
 
     @torch.inference_mode(False)
     def watch(self, parameters: Iterable[Tensor]) -> None:
@@ -405,12 +430,20 @@ class NextPass:
         @disable_dynamo
         def call(_: object) -> None:
             if (watcher := reference()) and (method := watcher._method()):
-                watcher.cancel()
-                method()
+                watcher._call_once(method)
 
         # Hooks on the tensors would also run in `torch.autograd.grad`. These nodes live only while they are held.
         self._nodes = [get_gradient_edge(parameter).node for parameter in parameters if parameter.requires_grad]
         self._hooks = {id(node): node.register_prehook(call) for node in self._nodes}
+
+    def _call_once(self, method: Callable[[], None]) -> None:
+        # The hooks stay until the method has returned, so that autograd's threads for other devices wait here.
+        with self._lock:
+            try:
+                if self._hooks:
+                    method()
+            finally:
+                self.cancel()
 
     def cancel(self) -> None:
         """Stop waiting."""

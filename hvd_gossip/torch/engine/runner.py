@@ -27,7 +27,6 @@ from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
 from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
-from hvd_gossip.mean_gradients.tentative import copy_gradients
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
@@ -155,6 +154,7 @@ class OptimizerRunner:
         """Follow what all ranks have loaded, or done to their parameters. A step may call this several times."""
         self._world.check_in_use()
         self.backward_passes.check_cuda_graphs(self.mixers.overlaps)
+        self.backward_passes.remember_captured_gradients()
         announce_step(self._number, self.step_count + 1)
         self._has_begun_step = True
         self.before_step(self.user_optimizer)
@@ -276,9 +276,6 @@ class OptimizerRunner:
         self.engine.discard()
         parameters = parameters_of(self.optimizer)
         gradients = [parameter.grad for parameter in parameters]
-        if self.algorithm.needs_gradient:
-            # They may be views of the flat gradients, which the step overwrites.
-            gradients = copy_gradients(parameters)
         self.idle_steps += 1
         self.is_idle = True
         with self.backward_passes.set_aside():

@@ -22,6 +22,7 @@ from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Bucket, Buckets, Destination, scale_for
 from hvd_gossip.mean_gradients.edits import WatchedGradients, is_checked
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
+from hvd_gossip.utils import accelerator
 
 __all__ = ["Receiver", "Reducer"]
 
@@ -93,6 +94,8 @@ class Reducer[SenderT: Sender]:
         self.rounds = create_rounds(self.buckets)
         self._create_means()
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
+        self._gpus = [p.device if accelerator.has_streams(p) else None for p in parameters.values()]
+        self._writers = accelerator.Writers()
         self._passes_per_step = 1
         self._passes = [0] * len(parameters)
         self._last_passes = [0] * len(parameters)
@@ -141,10 +144,14 @@ class Reducer[SenderT: Sender]:
         if self._passes[index] != (last if last > self._passes_per_step else self._passes_per_step):
             return
         self._complete[index] = None
+        if self._overlaps and (gpu := self._gpus[index]) is not None:
+            self._writers.add_current(gpu)
         if index in self._missing:
             del self._missing[index]
         if self._overlaps and not self._missing and self._may_overlap() and self.buckets.fit([index]):
-            self._send_complete_buckets(self.buckets.parameters[index])
+            # A hook runs on the stream of its own gradient, and the rest of the bucket may come from other streams.
+            with self._writers.reading():
+                self._send_complete_buckets(self.buckets.parameters[index])
 
     def end_pass(self) -> None:
         """Take the fingerprints of the final gradients if this round is a spot check without overlap."""
@@ -330,6 +337,7 @@ class Reducer[SenderT: Sender]:
         self.rounds.finish()
         self._complete = {}
         self._missing = {}
+        self._writers.clear()
         self._watched.clear()
         self._is_outdated = False
 

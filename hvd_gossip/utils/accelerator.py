@@ -7,26 +7,30 @@ place of `cuda`.
 
 from __future__ import annotations
 
+import ctypes
 import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.utils.tensors import is_packed
-from hvd_gossip.utils.torch_internals import is_in_backward
+from hvd_gossip.utils.torch_internals import current_stream_id, is_in_backward
 
 __all__ = [
     "HostCopy",
     "Mark",
     "Stopwatch",
     "Uploads",
+    "Writers",
     "beside",
     "current_device",
+    "current_streams",
     "empty_cache",
     "enqueued_beside",
     "follow",
@@ -34,8 +38,11 @@ __all__ = [
     "has_streams",
     "host_memory",
     "identify",
+    "ignoring_captures",
+    "in_streams",
     "is_capturing",
     "is_on_device",
+    "keep_for_current_stream",
     "lock_pages",
     "marks",
     "pinned",
@@ -49,6 +56,8 @@ __all__ = [
 
 cuda: Any = torch.cuda
 _own = threading.local()
+RELAXED_CAPTURE_MODE = 2
+"""The value of `cudaStreamCaptureModeRelaxed` and `hipStreamCaptureModeRelaxed`."""
 
 
 class Mark(NamedTuple):
@@ -124,9 +133,102 @@ def empty_cache(device: torch.device) -> None:
         cuda.empty_cache()
 
 
+@cache
+def find_capture_mode_switch() -> Callable[[ctypes.c_int], int] | None:
+    """Return the driver's function that exchanges the capture mode of a thread. PyTorch has no binding for it."""
+    library, prefix = ("libtorch_hip.so", "hip") if torch.version.hip else ("libcuda.so.1", "cu")
+    try:
+        # The call is too short to give up the GIL for it.
+        switch = getattr(ctypes.PyDLL(library), f"{prefix}ThreadExchangeStreamCaptureMode")
+    except OSError, AttributeError:
+        return None
+    switch.argtypes = [ctypes.POINTER(ctypes.c_int)]
+    return switch
+
+
+@contextmanager
+def ignoring_captures() -> Iterator[None]:
+    """Let this thread use the current GPU while the script captures a CUDA graph on another stream.
+
+    By default, a capture fails if any thread of the process waits for a stream, queries an event or allocates memory.
+    """
+    switch = find_capture_mode_switch()
+    if switch is None:
+        yield
+        return
+    # A new thread has no context until it calls CUDA's runtime, and this call is allowed during a capture.
+    cuda.is_current_stream_capturing()
+    mode = ctypes.c_int(RELAXED_CAPTURE_MODE)
+    switch(mode)
+    try:
+        yield
+    finally:
+        switch(mode)
+
+
+def current_streams(tensors: Sequence[Tensor]) -> dict[torch.device, Any]:
+    """Return the current stream of each GPU that holds one of these tensors."""
+    return {tensor.device: cuda.current_stream(tensor.device) for tensor in tensors if has_streams(tensor)}
+
+
+@contextmanager
+def in_streams(streams: dict[torch.device, Any]) -> Iterator[None]:
+    """Give work to these streams. The host then waits for those that were not current, so that any stream may go on."""
+    others = [stream for device, stream in streams.items() if stream != cuda.current_stream(device)]
+    with ExitStack() as stack:
+        if others:
+            stack.enter_context(ignoring_captures())
+        for stream in others:
+            stack.enter_context(cuda.stream(stream))
+        yield
+        for stream in others:
+            stream.synchronize()
+
+
+def keep_for_current_stream(result: object) -> None:
+    """Keep the allocator from reusing a freed tensor, or those of a tuple, before the current stream has used it."""
+    for value in result if isinstance(result, tuple) else [result]:
+        if isinstance(value, Tensor) and value.is_cuda:
+            value.data.record_stream(cuda.current_stream(value.device))
+
+
+class Writers:
+    """The streams that have written some tensors, such as the gradients of a model with side streams."""
+
+    def __init__(self) -> None:
+        self._streams: dict[tuple[torch.device, int], Any] = {}
+
+    def add_current(self, device: torch.device) -> None:
+        """Note that the current stream of a GPU has written. This is cheap enough for every gradient."""
+        key = (device, current_stream_id(device))
+        if key not in self._streams:
+            self._streams[key] = cuda.current_stream(device)
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Let the current streams read inside what has been written so far.
+
+        Whoever waits for all writers afterwards, as the end of a backward pass does, also waits for these reads.
+        """
+        streams = self._streams
+        others = [key for key in streams if key[1] != current_stream_id(key[0])]
+        follow([Mark(key[0], streams[key].record_event()) for key in others])
+        yield
+        for device, number in others:
+            if (device, current_stream_id(device)) not in streams:
+                streams[device, number].wait_event(cuda.current_stream(device).record_event())
+
+    def clear(self) -> None:
+        """Forget the streams."""
+        self._streams = {}
+
+
 @contextmanager
 def beside(places: Sequence[Mark]) -> Iterator[None]:
-    """Give work to this thread's second stream on each device, which begins at these places."""
+    """Give work to this thread's second stream on each device, which begins at these places.
+
+    All of our threads do their work on a GPU in here, where it cannot spoil the script's capture of a CUDA graph.
+    """
     streams = vars(_own).setdefault("streams", {})
     with ExitStack() as stack:
         for device, _ in places:
@@ -134,6 +236,8 @@ def beside(places: Sequence[Mark]) -> Iterator[None]:
                 # Exchanges are short, and the next step waits for them.
                 streams[device] = cuda.Stream(device, priority=-1)
             stack.enter_context(cuda.stream(streams[device]))
+        if places:
+            stack.enter_context(ignoring_captures())
         follow(places)
         yield
 

@@ -3,8 +3,9 @@
 A storage carries the number of its GPU, so views follow it. Values and MPI are real, and Gloo stands in for NCCL. The
 device notes every call that would make the host wait, and has a clock that only `Cuda.work` and transfers advance. It
 refuses operations of two NCCL communicators that could run in different orders on different ranks. `pretended_gpu`
-tests the order of streams, and late ranks: here the host computes at once, so it has to wait for each transfer. Neither
-has an allocator or cuDNN. The gradients that a custom autograd function receives are on the CPU.
+tests the order of streams, and late ranks: here the host computes at once, so it has to wait for each transfer. Memory
+belongs to the stream that has allocated it, but is never reused. A capture of a CUDA graph restricts all threads. There
+is no cuDNN. The gradients that a custom autograd function receives are on the CPU.
 """
 
 import contextlib
@@ -69,13 +70,19 @@ def tensors_in(value):
     return [tensor for item in value for tensor in tensors_in(item)] if isinstance(value, list | tuple) else []
 
 
-def place(result, device):
-    """Put the tensors of a result on a device, and return the result."""
+def place(result, device, stream):
+    """Put the tensors of a result on a device, give new memory to a stream, and return the result."""
     if device.type == "cuda":
         for storage in map(storage_of, tensors_in(result)):
             if storage is not None:
                 storage.pretended_device = device
+                vars(storage).setdefault("pretended_streams", [stream])
     return result
+
+
+def streams_of(tensor):
+    """Return the streams that the caching allocator respects before it reuses a tensor's memory, its own one first."""
+    return vars(storage_of(tensor)).setdefault("pretended_streams", [])
 
 
 class Event:
@@ -86,7 +93,7 @@ class Event:
         self._has_time = enable_timing
 
     def record(self, stream=None):
-        assert not self._cuda.is_capturing, "an event that replays of a CUDA graph would not record"
+        assert not self._cuda.is_current_stream_capturing(), "an event that replays of a CUDA graph would not record"
         self.behind = Counter((stream or self._cuda.current_stream()).behind)
         self._cuda.enqueued += 1
         self._number = self._cuda.enqueued
@@ -94,6 +101,7 @@ class Event:
         return self
 
     def query(self):
+        self._cuda.check_unsafe_call("a query of an event")
         return not self._cuda.is_behind or self._number <= self._cuda.completed
 
     def synchronize(self):
@@ -152,7 +160,7 @@ class Cuda:
         self.memory = 40 * 2**30
         self.waits = Counter()
         self.is_behind = False
-        self.is_capturing = False
+        self._capture = None
         self.enqueued = 0
         self.completed = 0
         self.seconds = 0.0
@@ -164,13 +172,38 @@ class Cuda:
         self._default_stream = Stream(self)
         self._thread = threading.local()
 
+    @contextlib.contextmanager
+    def capturing(self):
+        """Capture the current stream in PyTorch's default mode, which forbids unsafe calls in all threads."""
+        self._capture = SimpleNamespace(thread=threading.current_thread(), stream=self.current_stream(), errors=[])
+        try:
+            yield
+            assert not self._capture.errors, f"the capture was spoiled by {self._capture.errors[0]}"
+        finally:
+            self._capture = None
+
+    def is_current_stream_capturing(self):
+        capture = self._capture
+        return bool(capture) and (capture.thread, capture.stream) == (threading.current_thread(), self.current_stream())
+
+    def switch_capture_mode(self, mode):
+        before = getattr(self._thread, "capture_mode", 0)
+        self._thread.capture_mode = mode.value
+        mode.value = before
+
+    def check_unsafe_call(self, call):
+        """Spoil a capture, unless this thread has the relaxed mode."""
+        if (capture := self._capture) and getattr(self._thread, "capture_mode", 0) != 2:
+            capture.errors.append(f"{call} in {threading.current_thread().name}")
+
     def work(self, seconds):
         """Give the GPU work that takes so long, and costs the host nothing."""
         self.seconds += seconds
 
     def wait(self, reason, until=None):
         """Note that the host waits for the GPU: for all of its work, or up to an event."""
-        assert not self.is_capturing, "a wait during the capture of a CUDA graph"
+        assert not self.is_current_stream_capturing(), "a wait during the capture of a CUDA graph"
+        self.check_unsafe_call(f"a wait ({reason})")
         frame = sys._getframe()
         while frame and not frame.f_code.co_filename.startswith(f"{PACKAGE}/"):
             frame = frame.f_back
@@ -181,6 +214,7 @@ class Cuda:
             self.ended |= self.current_stream().behind
 
     def synchronize(self, device=None):
+        assert not self._capture, "a wait for all streams during the capture of a CUDA graph"
         self.wait("synchronize")
         self.ended |= Counter(number for number, _ in self.launches)
 
@@ -250,7 +284,7 @@ class Cuda:
             "stream": self.stream,
             "device": self.device,
             "synchronize": self.synchronize,
-            "is_current_stream_capturing": lambda: self.is_capturing,
+            "is_current_stream_capturing": self.is_current_stream_capturing,
             "get_rng_state": lambda device="cuda": torch.get_rng_state(),
             "set_rng_state": lambda state, device="cuda": torch.set_rng_state(state),
             "manual_seed": torch.default_generator.manual_seed,
@@ -284,7 +318,10 @@ class DeviceRules(TorchFunctionMode):
         is_in_place = name.endswith("_") and not name.endswith("__")
         if is_in_place or name == "_group_tensors_by_device_and_dtype":
             return result
-        return place(result, device_of(args[0]) if name in ("view_as", "expand_as") else device)
+        return self._place(result, device_of(args[0]) if name in ("view_as", "expand_as") else device)
+
+    def _place(self, result, device):
+        return place(result, device, self._cuda.current_stream())
 
     def _move(self, name, tensor, *args, copy=False, **kwargs):
         source = device_of(tensor)
@@ -304,7 +341,7 @@ class DeviceRules(TorchFunctionMode):
         if source.type != target.type and not non_blocking:
             self._cuda.wait("copy")
         options = {"memory_format": memory_format} if memory_format else {}
-        return place(tensor.to(dtype or tensor.dtype, copy=copy or source != target, **options), target)
+        return self._place(tensor.to(dtype or tensor.dtype, copy=copy or source != target, **options), target)
 
     def _create(self, function, name, args, kwargs):
         """Call a function that is told the device of its result."""
@@ -316,7 +353,7 @@ class DeviceRules(TorchFunctionMode):
         if device.type == "cuda":
             check_generator(kwargs)
             kwargs["device"] = CPU
-        return place(function(*args, **kwargs), device)
+        return self._place(function(*args, **kwargs), device)
 
     def _check(self, name, device, args, kwargs, tensors):
         """Refuse what CUDA would, and note the waits of a call with a tensor of a GPU."""
@@ -468,9 +505,11 @@ def pretended_cuda(monkeypatch):
         patch.setattr(Tensor, "get_device", lambda tensor: device_of(tensor).index if is_cuda(tensor) else -1)
         patch.setattr(Tensor, "is_cuda", property(is_cuda))
         patch.setattr(Tensor, "is_cpu", property(lambda tensor: device_of(tensor) == CPU))
-        patch.setattr(Tensor, "record_stream", lambda tensor, stream: None)
+        patch.setattr(Tensor, "record_stream", lambda tensor, stream: streams_of(tensor).append(stream))
         patch.setattr(torch._C, "_group_tensors_by_device_and_dtype", group_tensors)
         patch.setattr(torch.UntypedStorage, "__getitem__", index_storage)
+        patch.setattr(accelerator, "current_stream_id", lambda device: id(cuda.current_stream()))
+        patch.setattr(accelerator, "find_capture_mode_switch", lambda: cuda.switch_capture_mode)
         patch.setattr(accelerator, "lock_pages", lambda *_: None)
         patch.setattr(accelerator, "_own", threading.local())
         # A real process keeps its GPU.

@@ -1,5 +1,7 @@
 """What stands in for a GPU: streams that work as late as they may, and Gloo held to the rules of NCCL."""
 
+from __future__ import annotations
+
 import threading
 from collections import Counter, deque
 from contextlib import contextmanager, nullcontext
@@ -8,6 +10,7 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
+from torch.autograd import Variable
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
@@ -91,6 +94,7 @@ class Streams(TorchDispatchMode):
         monkeypatch.setattr(accelerator, "cuda", self)
         monkeypatch.setattr(timer.timer, "__dict__", vars(timer.Timer()))
         monkeypatch.setattr(accelerator, "_own", threading.local())
+        monkeypatch.setattr(accelerator, "current_stream_id", lambda device: id(self.current_stream()))
         monkeypatch.setattr(accelerator, "is_on_device", self.is_on_device)
         monkeypatch.setattr(accelerator, "has_streams", self.is_on_device)
         monkeypatch.setattr(accelerator, "host_memory", self.host_memory)
@@ -139,6 +143,25 @@ class Streams(TorchDispatchMode):
         with self.stream(Stream(own)), self:
             yield
             self.current_stream().synchronize()
+
+    def accumulate_on(self, stream, parameter):
+        """Let a stream write a parameter's gradient and run the hooks that it has now, as after a forward pass there.
+
+        As in autograd, only the end of the backward pass lets the caller's stream wait for it.
+        """
+        caller = self.current_stream()
+
+        def enter(gradient):
+            stream.wait_event(caller.record_event())
+            self.own.stream = stream
+            Variable._execution_engine.queue_callback(lambda: caller.wait_event(stream.record_event()))
+            return torch.zeros(gradient.shape).copy_(gradient)
+
+        def leave(_):
+            self.own.stream = caller
+
+        parameter.register_hook(enter)
+        parameter.register_post_accumulate_grad_hook(leave)
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
         run, stream = partial(function, *args, **kwargs or {}), self.current_stream()

@@ -444,9 +444,8 @@ def test_a_write_that_changes_nothing_keeps_the_overlap(cuda):
 def capture_backward(cuda, script):
     script.optimizer.zero_grad()
     inputs = torch.ones(8, 12, device="cuda")
-    cuda.is_capturing = True
-    script.model(inputs).sum().backward()
-    cuda.is_capturing = False
+    with cuda.capturing():
+        script.model(inputs).sum().backward()
 
 
 @pytest.mark.two_ranks_suffice
@@ -473,10 +472,8 @@ def test_a_captured_step_is_refused(cuda, algorithm):
     script = Script(device="cuda", algorithm=algorithm)
     script.train(range(2))
     capture_backward(cuda, script)
-    cuda.is_capturing = True
-    with pytest.raises(RuntimeError, match="cannot be captured in a CUDA graph"):
+    with cuda.capturing(), pytest.raises(RuntimeError, match="cannot be captured in a CUDA graph"):
         script.optimizer.step()
-    cuda.is_capturing = False
     script.optimizer.step()
     script.optimizer.gossip.cancel_pending()
 
@@ -486,10 +483,8 @@ def test_a_captured_hook_is_refused(here, cuda, monkeypatch):
     with pretended_process_group(here, monkeypatch):
         state = Int4State(compression="int4")
         state.average(*bucket)
-        cuda.is_capturing = True
-        with pytest.raises(RuntimeError, match="make_graphed_callables"):
+        with cuda.capturing(), pytest.raises(RuntimeError, match="make_graphed_callables"):
             state.average(*bucket)
-        cuda.is_capturing = False
 
 
 # Several communicators

@@ -517,6 +517,15 @@ def test_create_nccl():
     assert internals.create_nccl(dist.HashStore(), 0, 1, TIMEOUT).options._timeout == TIMEOUT
 
 
+@pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="only builds for GPUs have streams")
+def test_current_stream_id():
+    if not torch.cuda.is_available():
+        assert callable(torch._C._cuda_getCurrentRawStream)
+        return
+    with torch.cuda.stream(stream := torch.cuda.Stream()):
+        assert internals.current_stream_id(stream.device) == stream.cuda_stream
+
+
 def test_is_profiling():
     with torch.autograd.profiler.profile():
         assert is_profiling()

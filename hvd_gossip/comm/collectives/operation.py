@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from hvd_gossip.comm.runtime import collective_checks
 from hvd_gossip.comm.runtime.progress_thread import delegated
 from hvd_gossip.graphs import Row
+from hvd_gossip.utils import accelerator
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -118,4 +119,6 @@ class Operation:
         result, error = self._outcome
         if error is not None:
             raise error
+        # The memory may belong to a stream of the thread that has ended the operation.
+        accelerator.keep_for_current_stream(result)
         return result

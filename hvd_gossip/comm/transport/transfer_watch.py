@@ -14,7 +14,7 @@ import numpy as np
 from hvd_gossip.comm.runtime import job, mpi as MPI, shutdown, stall, tree
 from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice
 from hvd_gossip.membership import link
-from hvd_gossip.utils.accelerator import Mark, using
+from hvd_gossip.utils.accelerator import Mark, ignoring_captures, using
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Prequest
@@ -112,7 +112,7 @@ class Notices:
 
 def is_reached(mark: Mark) -> bool:
     # A new thread would otherwise create a context on GPU 0.
-    with using(mark.device):
+    with using(mark.device), ignoring_captures():
         return bool(mark.event.query())
 
 

@@ -12,6 +12,7 @@ from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.torch.collective_ops.submission import capture, check_rows, deliver, describe_rows, run, start
+from hvd_gossip.utils.accelerator import handed_over
 
 __all__ = ["alltoall", "alltoall_async"]
 
@@ -89,7 +90,8 @@ def _plan(tensor: Tensor, splits: Any, process_set: ProcessSet) -> Plan:
         return deliver(result[0], tensor, False), torch.tensor(result[1], dtype=dtype, device=device)
 
     text = f"{KIND} of {describe_rows(tensor)}"
-    return Plan(text, lambda comm: exchanges.alltoall(comm, values()[: sum(rows)], rows), finish)
+    tensors = [tensor, splits] if isinstance(splits, Tensor) else [tensor]
+    return Plan(text, lambda comm: exchanges.alltoall(comm, values()[: sum(rows)], rows), handed_over(finish, tensors))
 
 
 def parse_splits(splits: Any, length: int, size: int) -> list[int]:

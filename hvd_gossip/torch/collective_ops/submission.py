@@ -101,7 +101,10 @@ def plan_each(
     def finish(results: Sequence[Tensor]) -> tuple[Tensor, ...]:
         return tuple(deliver(result, tensor, in_place) for result, tensor in zip(results, tensors, strict=True))
 
-    return Plan(text, lambda comm: [exchange(comm, value()) for value in values], finish)
+    def act(comm: Any) -> list[Tensor]:
+        return [exchange(comm, value()) for value in values]
+
+    return Plan(text, act, accelerator.handed_over(finish, tensors))
 
 
 def of_one(plan: Plan) -> Plan:

@@ -17,6 +17,7 @@ from hvd_gossip.graphs import Row
 from hvd_gossip.torch.collective_ops.submission import check_dense, describe_rows
 from hvd_gossip.torch.neighbor_ops.topology import NeighborContext, fingerprint_of, operations, static_topology
 from hvd_gossip.torch.neighbor_ops.weights import parse_neighbors
+from hvd_gossip.utils.accelerator import handed_over
 from hvd_gossip.utils.tensors import contiguous_values
 
 __all__ = ["neighbor_allgather", "neighbor_allgather_nonblocking"]
@@ -83,6 +84,7 @@ def _allgather(
         check_dense(tensor)
         # The values at the time of the call are sent.
         sent = torch.atleast_1d(contiguous_values(tensor)).to("cpu", copy=nonblocking)
+        finish = handed_over(lambda rows: rows.to(tensor.device), [tensor])
         text, rank = f"neighbor_allgather of {describe_rows(tensor)}", context.world.rank
         if src_ranks is not None or dst_ranks is not None:
             row, order = build_row(context, src_ranks, dst_ranks)
@@ -90,9 +92,9 @@ def _allgather(
             def gather_once(channel: Channel) -> Tensor:
                 waiting_for = channel.waiting_for(row.sources.tolist(), "in neighbor_allgather")
                 with waiting_for, channel.graphs.of_row(row) as communicator:
-                    return exchanges.neighbor_allgather(communicator, sent, order).to(tensor.device)
+                    return exchanges.neighbor_allgather(communicator, sent, order)
 
-            return Plan(f"{text}, on dynamic edges", gather_once, row=row)
+            return Plan(f"{text}, on dynamic edges", gather_once, finish, row=row)
         topology = context.topology if graph is None else static_topology(graph, context.world.size)
 
         def gather(channel: Channel) -> Tensor:
@@ -100,9 +102,9 @@ def _allgather(
             waiting_for = channel.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
             communicator = channel.graphs[topology]
             with waiting_for:
-                return exchanges.neighbor_allgather(communicator, sent, sorted(sources)).to(tensor.device)
+                return exchanges.neighbor_allgather(communicator, sent, sorted(sources))
 
-        return Plan(f"{text}, on graph {topology.name!r}", gather, fingerprint=fingerprint_of(topology))
+        return Plan(f"{text}, on graph {topology.name!r}", gather, finish, fingerprint=fingerprint_of(topology))
 
     return context.queue.submit("neighbor_allgather", name, prepare, nonblocking)
 

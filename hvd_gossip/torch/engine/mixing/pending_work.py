@@ -12,6 +12,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -28,6 +29,7 @@ from hvd_gossip.mixing.work import Work
 from hvd_gossip.mixing.writes import EarlyAverage
 from hvd_gossip.torch.engine.mixing.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
 from hvd_gossip.torch.engine.mixing.writes import WatchedPartialAverage
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import outside_transforms
 
 __all__ = ["PendingWork", "finish_averages"]
@@ -66,6 +68,8 @@ class PendingWork(DelegatingMixer):
         self.guard: ParameterGuard | None = None
         self.may_defer = True
         self._deferred: Work | None = None
+        # A deferred average ends on the streams of its step, whichever stream is the first to use a parameter.
+        self._step_streams: dict[torch.device, Any] = {}
         self._on_arrival: AfterAverage | None = None
         self.use(mixer)
 
@@ -187,6 +191,7 @@ class PendingWork(DelegatingMixer):
         work = self._mixer.start(average, out)
         if work.is_pending:
             self._deferred = work
+            self._step_streams = accelerator.current_streams(work.result)
             guard.protect(self.finish_deferred)
             _deferring.add(self)
             work.then(lambda _: self._end_deferred())
@@ -207,7 +212,7 @@ class PendingWork(DelegatingMixer):
             return
         protected = self.guard.protected(parameters)
         slots = [self.guard.slots[id(parameter)] for parameter in protected]
-        with outside_transforms():
+        with outside_transforms(), accelerator.in_streams(self._step_streams):
             if not all(work.wait_until(slot.buffer, slot.end) for slot in slots):
                 self.finish_deferred()
                 return
@@ -220,7 +225,7 @@ class PendingWork(DelegatingMixer):
         with self._lock:
             if self._deferred is not None:
                 try:
-                    with outside_transforms():
+                    with outside_transforms(), accelerator.in_streams(self._step_streams):
                         self._deferred.wait()
                 finally:
                     self._end_deferred()

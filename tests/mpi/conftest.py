@@ -149,6 +149,16 @@ def initialized(here):
     hvd.init()
 
 
+@pytest.fixture
+def real_gpu(initialized):
+    """This rank's GPU and the transport between the ranks, or their stand-ins in a rehearsal on CPUs."""
+    from real_gpus import RealGpu
+
+    gpu = RealGpu()
+    yield gpu
+    gpu.drain()
+
+
 @pytest.fixture(scope="module")
 def process_group():
     """End torch.distributed after the tests of a module that have started it."""

@@ -126,6 +126,11 @@ def test_ranks_share_the_gpu_only_if_there_is_one(driver, tmp_path, gpus):
         assert (driver.plan.SHARED_GPU in job.command) == (gpus == 1 and not is_alone)
 
 
+def test_the_tests_on_streams_run_with_both_transports(driver):
+    wanted = {"test_streams@nccl", "test_streams@mpi", "test_streams_with_graphs@mpi", "test_gpu_tensors@nccl"}
+    assert wanted <= driver.plan.find_tests().keys()
+
+
 def test_ranks_that_share_a_gpu_are_hosts_for_nccl_and_nodes_for_the_package(run):
     script = [SCRIPTS / "describes_nodes.py", "-m", "--ranks_per_node=3"]
     job = run(4, CHECK.with_name("shared_gpu.py"), "--ranks_per_node", "2", *script).check()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
@@ -34,6 +35,7 @@ PARTS = {
 """`torch` uses NCCL or Gloo. `staged` uses MPI through main memory, and `direct` gives MPI the memory of GPUs."""
 TIMED = ("speed", "steps", "simulation")
 TEST_PACKAGES = ("pytest", "pytest_timeout", "hypothesis")
+MARKED = re.compile(r"pytest\.mark\.gpu\b|^from real_gpus import", re.MULTILINE)
 NCCL_ONLY = ("test_gpu_tensors",)
 
 
@@ -41,7 +43,7 @@ def find_tests() -> dict[str, Path]:
     """Return the files with tests for GPUs, by the names of their checks. Those for ranks run with each transport."""
     files = {}
     for path in sorted([*TESTS.glob("mpi/test_*.py"), *TESTS.glob("unit/test_*.py")]):
-        if "pytest.mark.gpu" not in path.read_text():
+        if not MARKED.search(path.read_text()):
             continue
         if path.parent.name == "unit":
             files[path.stem] = path

@@ -1,34 +1,52 @@
-"""Prints the calls of functions in one mean, with the stubs in the given folder, with 8 and with 32 nodes."""
+"""Prints the package's calls of functions in one mean, as rank 0 of 8 and of 32 nodes. Takes the benchmarks' folder."""
 
 import json
 import sys
-from contextlib import ExitStack
+from pathlib import Path
 
 import torch
 
-from hvd_gossip.mean_gradients.exchange import BucketMean
+import hvd_gossip
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.script_group import ScriptGroup
+from hvd_gossip.comm.transport.torch_group import TorchGroup
+from hvd_gossip.mean_gradients.exchange import BucketMean, Network
+from hvd_gossip.mixing.traffic import Traffic
 
 sys.path.append(sys.argv[1])
-import host_time
+from emulation.network import Cluster
+from gpu_steps import run_apart
+
+PACKAGE = str(Path(hvd_gossip.__file__).parent)
 
 
 def count_calls(method, nodes):
-    with ExitStack() as stack:
-        host_time.stub_out(stack, 2 * nodes)
-        mean = BucketMean(host_time.create_network(method, [rank // 2 for rank in range(2 * nodes)], True))
-        values = torch.zeros(2 * nodes * 1024)
-        mean.sizes = torch.zeros(nodes * 1024, dtype=torch.int16)
+    from emulation import job
 
-        def step():
-            mean.run(values, has_sizes=True)
-            mean.take(values.detach, age=1)
+    cluster = Cluster(nodes, 2, torch.device("cpu"))
+    job.become_rank_0(cluster)
+    if method == "hook":
+        job.start_default_group(cluster)
+        group = ScriptGroup(None, cluster.device)
+    else:
+        group = TorchGroup(world.start(), "nccl", torch.empty(0))
+    ranks = [rank // 2 for rank in range(2 * nodes)]
+    mean = BucketMean(Network(0, ranks, "auto", BatchBackend(group), Traffic()))
+    values = torch.zeros(2 * nodes * 1024)
+    mean.sizes = torch.zeros(nodes * 1024, dtype=torch.int16)
 
-        step()
-        events = []
-        sys.setprofile(lambda frame, event, _: events.append(event))
-        step()
-        sys.setprofile(None)
-    return events.count("call") + events.count("c_call")
+    def step():
+        mean.run(values, has_sizes=True)
+        mean.take(values.detach, age=1)
+
+    step()
+    events = []
+    sys.setprofile(lambda frame, event, _: events.append((frame.f_code.co_filename, event)))
+    step()
+    sys.setprofile(None)
+    return sum(file.startswith(PACKAGE) and event in ("call", "c_call") for file, event in events)
 
 
-print(json.dumps({method: [count_calls(method, nodes) for nodes in (8, 32)] for method in ("optimizer", "hook")}))
+calls = {method: [run_apart(count_calls, method, nodes) for nodes in (8, 32)] for method in ("optimizer", "hook")}
+print(json.dumps(calls))

@@ -1,0 +1,221 @@
+"""Time whole training steps on one GPU, which acts as rank 0 of a larger job, beside DistributedDataParallel (DDP).
+
+    python mpi_scripts/benchmarks/gpu_steps.py gpt2 resnet50 --nodes 8 --plot steps.png
+    python mpi_scripts/benchmarks/gpu_steps.py my_task.py --nodes 4 --gpus_per_node 8 --gbits 400 100
+
+Kernels, streams and the host's work are real. Each transfer holds a stream for as long as its link would take. Start
+this script without mpirun. Without a GPU it runs on the CPU, where transfers do not overlap with computation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+import math
+import multiprocessing
+import os
+import platform
+import signal
+import sys
+import traceback
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from emulation import steps
+from emulation.network import NVLINK_GBITS
+from emulation.steps import Figures
+from emulation.workloads import MODELS
+
+from hvd_gossip import tasks
+from hvd_gossip.utils import plotting, spec_string
+from hvd_gossip.utils.tables import print_table, terminal_table, without_empty_columns
+
+MAX_RANKS = 16384
+"""The tag of an emulated message is its peer's rank, and MPI guarantees only about twice as many tags."""
+LEGEND = """\
+Each time is followed by its limit: the longer of the step without communication and the link's time for the bytes.
+MB sent: by a node to other nodes in a step. Waits: the calls in a step in which the host waits for the GPU.
+Left out: NCCL's kernels and buffers, protocol overhead, congestion, stragglers, the latency of MPI's small messages,
+data loading, and accuracy. Gossip takes only late steps here, but blocks in some steps of a real run."""
+
+
+def run_apart(function: Callable[..., Figures], *arguments: object) -> Figures:
+    """Return the result of a function in a new process, or else the reason for its failure as `error`."""
+    # Forking saves the imports. It is safe because this process starts neither CUDA nor MPI.
+    context = multiprocessing.get_context("fork")
+    receiver, sender = context.Pipe(duplex=False)
+    process = context.Process(target=send_result, args=(sender, function, arguments))
+    process.start()
+    sender.close()
+    try:
+        return receiver.recv()
+    except EOFError:
+        process.join()
+        reason = signal.Signals(-process.exitcode).name if process.exitcode < 0 else f"status {process.exitcode}"
+        return {"error": f"the process ended with {reason}"}
+    finally:
+        process.join()
+
+
+def send_result(sender: Connection, function: Callable[..., Figures], arguments: tuple[object, ...]) -> None:
+    """Send the result of a function, and exit without waiting for ranks that do not exist."""
+    try:
+        sender.send(function(*arguments))
+    except Exception as error:
+        if not isinstance(error, ValueError):
+            traceback.print_exc()
+        sender.send({"error": " ".join(str(error).split())[:300] or type(error).__name__})
+    sys.stdout.flush()
+    os._exit(0)
+
+
+def measure_model(model: str, options: argparse.Namespace) -> dict[str, Figures]:
+    """Return the figures of each method. If the model fails without communication, the others are not tried."""
+    alone = run_apart(steps.measure, model, "alone", options)
+    results = {"alone": alone}
+    if "error" in alone:
+        return results
+    # Without transfers, the speeds of the link are only repetitions.
+    alone["step_ms"] = [sum(alone["step_ms"]) / len(options.gbits)] * len(options.gbits)
+    for method in options.methods:
+        if method not in results:
+            results[method] = run_apart(steps.measure, model, method, options)
+    return results
+
+
+def name_speed(gbits: float) -> str:
+    """Return the heading for a speed of the link."""
+    return "NVLink" if gbits == NVLINK_GBITS else f"{gbits:g} Gbit/s"
+
+
+def describe_model(model: str, alone: Figures) -> str:
+    """Return the title of a model's table and plot."""
+    return f"{model}: {alone['parameters'] / 1e6:,.1f}M parameters, batch {alone['batch_size']}, {alone['precision']}"
+
+
+def print_model(model: str, results: dict[str, Figures], speeds: list[float]) -> None:
+    """Print the table of one model, and the errors of its methods."""
+    alone = results["alone"]
+    rows = []
+    for method, figures in results.items():
+        label = steps.METHODS[method][0]
+        if "error" in figures:
+            print(f"FAIL {model}, {label}: {figures['error']}", flush=True)
+            continue
+        row = {"ms per step (limit)": label}
+        for gbits, step, link in zip(speeds, figures["step_ms"], figures["link_ms"], strict=True):
+            row[name_speed(gbits)] = f"{step:.1f} ({max(link, alone['step_ms'][0]):.1f})"
+        is_on_gpu = "peak_bytes" in figures
+        row["MB sent"] = f"{figures['network_bytes'] / 1e6:,.2f}"
+        row["transfers"] = f"{figures['transfers']:.0f}"
+        row["peak GB"] = f"{figures['peak_bytes'] / 1e9:.2f}" if is_on_gpu else ""
+        row["kernel ms"] = f"{sum(figures['kernel_ms'].values()):.1f}" if is_on_gpu else ""
+        row["waits (ms)"] = f"{figures['waits']:.1f} ({figures['wait_ms']:.1f})" if is_on_gpu else ""
+        rows.append(row)
+    if rows:
+        print_table(terminal_table(without_empty_columns(rows), describe_model(model, alone)))
+
+
+def draw(report: Figures, path: Path) -> None:
+    """Plot the step times of each model against the speed of the link."""
+    models = {model: results for model, results in report["models"].items() if "error" not in results["alone"]}
+    if not models:
+        return
+    figure, axes = plotting.grid(1, len(models), shared=False, title_lines=2)
+    places = range(len(report["gbits"]))
+    for axis, (model, results) in zip(axes[0], models.items(), strict=True):
+        for index, (method, (label, _)) in enumerate(steps.METHODS.items()):
+            if "step_ms" in results.get(method, {}):
+                look = {"linestyle": "--"} if method in steps.RIVALS else {}
+                plotting.draw_curve(axis, index, label, places, results[method]["step_ms"], **look)
+        axis.set_yscale("log")
+        axis.set_title(describe_model(Path(model).name, results["alone"]).replace(": ", "\n"), fontsize="medium")
+        layout = f"{report['nodes']} × {report['gpus_per_node']} {report['machine']['device']}"
+        plotting.label_axis(axis, "ms per step", f"emulated link of each node ({layout})")
+        axis.set_xticks(places, list(map(name_speed, report["gbits"])))
+    plotting.legend(figure)
+    plotting.save(figure, path)
+
+
+def parse_options() -> argparse.Namespace:
+    """Return the options, or exit with one line about a mistake."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("models", nargs="+", metavar="MODEL", help=f"{', '.join(MODELS)}, or a task file as for `hvd-gossip train`")
+    add("--nodes", type=int, default=8, help="number of nodes (default: 8)")
+    add("--gpus_per_node", type=int, default=1, help="number of GPUs in a node, which NVLink connects (default: 1)")
+    add(
+        "--gbits",
+        type=float,
+        nargs="+",
+        default=[NVLINK_GBITS, 100, 25, 10],
+        help="speeds of a node's link in Gbit/s, in each direction (default: 3600, which is NVLink's, 100, 25 and 10)",
+    )
+    add("--methods", nargs="+", default=list(steps.METHODS), help=f"some of {', '.join(steps.METHODS)} (default: all)")
+    add("--batch_size", type=int, help="samples per GPU (default: 128 images, 8 sequences, or that of the task)")
+    add("--folder", help="folder with the data of a task file")
+    add("--seconds", type=float, default=1.0, help="time per method and speed, for at least one step (default: 1)")
+    add("--json", type=Path, help="file to write all figures to, including the time of each kernel")
+    add("--plot", type=Path, help="PNG, SVG or PDF file to draw the times in")
+    options = parser.parse_args()
+    try:
+        check_options(options)
+    except (ValueError, OSError) as error:
+        parser.exit(2, f"{parser.prog}: {error}\n")
+    return options
+
+
+def check_options(options: argparse.Namespace) -> None:
+    """Raise an error for an option that would otherwise fail after some measurements."""
+    for model in options.models:
+        if tasks.is_user_task(model):
+            tasks.check_name(model)
+        else:
+            spec_string.check_choice("model", model, MODELS)
+    for method in options.methods:
+        spec_string.check_choice("method", method, steps.METHODS)
+    if min(options.nodes, options.gpus_per_node) < 1 or not 2 <= options.nodes * options.gpus_per_node <= MAX_RANKS:
+        raise ValueError(f"Expected 2 to {MAX_RANKS:,} GPUs, but got {options.nodes} × {options.gpus_per_node}.")
+    for name in ("gbits", "seconds", "batch_size"):
+        given = getattr(options, name)
+        for value in given if isinstance(given, list) else [given]:
+            if value is not None and not 0 < value < math.inf:
+                raise ValueError(f"--{name} must be a positive number, but got {value:g}.")
+    if options.plot:
+        plotting.check_path(options.plot)
+    if options.json:
+        options.json.parent.mkdir(parents=True, exist_ok=True)
+        options.json.open("a").close()
+
+
+def main() -> None:
+    """Measure each method on each model. The status is 1 if one has failed."""
+    options = parse_options()
+    # Each process would otherwise import this for its optimizer, which takes seconds.
+    importlib.import_module("torch._dynamo")
+    machine = run_apart(steps.describe_machine)
+    if "error" in machine:
+        sys.exit(f"The GPU or NCCL does not start: {machine['error']}")
+    machine["versions"] = f"Python {platform.python_version()}, {machine['versions']}"
+    print(f"{machine['device']} as rank 0 of {options.nodes} × {options.gpus_per_node}; {machine['versions']}")
+    if "nccl_us" in machine:
+        costs = f"{machine['emulated_us']:.0f} µs, and a call of NCCL with one rank {machine['nccl_us']:.0f} µs"
+        print(f"An emulated transfer costs the host {costs}.")
+    report = {"machine": machine, "models": {}}
+    report |= {name: getattr(options, name) for name in ("nodes", "gpus_per_node", "gbits", "seconds")}
+    for model in options.models:
+        sys.stdout.flush()
+        report["models"][model] = measure_model(model, options)
+        print_model(model, report["models"][model], options.gbits)
+        if options.json:
+            options.json.write_text(json.dumps(report, indent=1))
+    print(LEGEND)
+    if options.plot:
+        draw(report, options.plot)
+    sys.exit(any("error" in figures for results in report["models"].values() for figures in results.values()))
+
+
+if __name__ == "__main__":
+    main()

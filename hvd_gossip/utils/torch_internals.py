@@ -266,14 +266,18 @@ def main_frame() -> FrameType | None:
 def backward_loss() -> Tensor | None:
     """Within a backward pass, return the scalar whose `backward` the script has called, or None if there is none."""
     # On a GPU, hooks run in a thread of the autograd engine, while the script's thread waits.
-    for newest in (inspect.currentframe(), main_frame()):
-        frames = [frame for frame, _ in traceback.walk_stack(newest) if frame.f_code is BACKWARD] if newest else []
-        if frames:
-            # Reentrant checkpoints start passes of their own within the script's.
-            arguments = frames[-1].f_locals
-            is_plain = type(arguments["self"]) is Tensor and arguments["gradient"] is None
-            return arguments["self"].reshape(()) if is_plain else None
-    return None
+    # A variable that held this frame would be a reference cycle, which keeps the callers' tensors alive.
+    frames = _backward_frames(inspect.currentframe()) or _backward_frames(main_frame())
+    if not frames:
+        return None
+    # Reentrant checkpoints start passes of their own within the script's.
+    arguments = frames[-1].f_locals
+    is_plain = type(arguments["self"]) is Tensor and arguments["gradient"] is None
+    return arguments["self"].reshape(()) if is_plain else None
+
+
+def _backward_frames(newest: FrameType | None) -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_stack(newest) if frame.f_code is BACKWARD] if newest else []
 
 
 @disable_dynamo

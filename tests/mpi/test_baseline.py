@@ -133,18 +133,18 @@ def test_layers_may_be_unused_shared_or_frozen_between_backward_pass_and_step(he
     torch.testing.assert_close(values, trained(range(here.size), lambda optimizer: optimizer))
 
 
-def test_the_mean_replaces_a_local_gradient_but_overwrites_an_earlier_mean(here, options):
+def test_the_mean_overwrites_the_local_gradient_in_place(here, options):
     parameter = nn.Parameter(torch.zeros(100))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([parameter], lr=0.1), **options)
     mean = (here.size - 1) / 2
-    for set_to_none, expected in ((True, here.rank), (True, here.rank), (False, mean), (True, here.rank)):
+    for set_to_none in (True, True, False, True):
         optimizer.zero_grad(set_to_none)
         (parameter * here.rank).sum().backward()
         kept = parameter.grad
         assert kept.eq(here.rank).all()
         optimizer.step()
-        assert parameter.grad.eq(mean).all()
-        assert kept.eq(expected).all()
+        assert parameter.grad is kept
+        assert kept.eq(mean).all()
 
 
 def test_the_bits_do_not_depend_on_when_buckets_are_ready(here, options):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import gc
 import logging
@@ -115,6 +116,8 @@ def run_checks(checks: Mapping[str, Check], folder: Path, seconds: float) -> Non
     # The first optimizer imports PyTorch's compiler. The collection after each check would search all its objects.
     torch.optim.SGD([torch.zeros(1)])
     gc.freeze()
+    # Triton would list its frozen objects as leaks at the end, also after an error.
+    atexit.register(gc.unfreeze)
     for name, check in checks.items():
         events.send("begin", name)
         # No rank may crash before the driver knows which check runs.
@@ -130,8 +133,6 @@ def run_checks(checks: Mapping[str, Check], folder: Path, seconds: float) -> Non
             restart()
         faulthandler.cancel_dump_traceback_later()
         events.send("end")
-    # Triton would list its frozen objects as leaks at the end.
-    gc.unfreeze()
     if dist.is_initialized():
         dist.barrier()
         dist.destroy_process_group()

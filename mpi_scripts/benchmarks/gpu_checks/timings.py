@@ -70,7 +70,7 @@ def exchanges(setup: Setup) -> list[Verdict]:
         x = like.new_zeros(megabytes * 250_000)
         runs = {
             f"{backend}'s allreduce": partial(dist.all_reduce, x),
-            "graph auto": exchange(x, algorithm="gossip", transport=backend),
+            "graph auto": exchange(x, algorithm="dpsgd", transport=backend),
         }
         runs["one peer"] = one_peer(x, transport=backend)
         runs["one peer, bf16"] = one_peer(x, transport=backend, compression=hvd.Compression.bf16)

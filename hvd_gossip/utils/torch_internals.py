@@ -66,6 +66,7 @@ __all__ = [
     "has_step_hooks",
     "has_unscaled",
     "hides_gradient",
+    "inner_schedulers",
     "is_called_by_checkpoint",
     "is_compiling_full_graph",
     "is_creating_optimizer_state",
@@ -92,6 +93,7 @@ __all__ = [
     "register_backend",
     "register_first_post_hook",
     "save_from_lowest_rank",
+    "sequence_milestones",
     "set_found_overflow",
     "set_handles_scaling",
     "skip_compilation",
@@ -416,6 +418,16 @@ def is_scheduler_wrapper(step: Any, kind: type[torch.optim.Optimizer]) -> bool:
 def mark_step_as_called(optimizer: Any) -> None:
     """Tell schedulers that an optimizer has stepped, so that they do not warn about the order of the calls."""
     optimizer._opt_called = True
+
+
+def inner_schedulers(scheduler: Any) -> list[Any]:
+    """Return the schedulers that a `SequentialLR` or a `ChainedScheduler` runs."""
+    return list(scheduler._schedulers)
+
+
+def sequence_milestones(scheduler: Any) -> list[int]:
+    """Return the steps at which a `SequentialLR` turns to its next scheduler."""
+    return list(scheduler._milestones)
 
 
 def may_break_graph() -> bool:

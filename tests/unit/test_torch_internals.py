@@ -318,6 +318,16 @@ def test_step_hooks(monkeypatch):
     assert order == ["ours", "user"]
 
 
+def test_inner_schedulers_and_sequence_milestones():
+    schedulers = torch.optim.lr_scheduler
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    parts = [schedulers.LinearLR(optimizer), schedulers.StepLR(optimizer, 1)]
+    sequence = schedulers.SequentialLR(optimizer, parts, [3])
+    assert internals.inner_schedulers(sequence) == parts
+    assert internals.inner_schedulers(schedulers.ChainedScheduler(parts)) == parts
+    assert internals.sequence_milestones(sequence) == [3]
+
+
 def test_marks_for_schedulers():
     class Marked(torch.optim.SGD):
         @internals.mark_step_as_wrapped

@@ -106,6 +106,56 @@ class Joined(optim.Optimizer):
         self.param_groups = [group for part in self.parts for group in part.param_groups]
 
 
+class Nests:
+    def state_dict(self):
+        return {"inner": super().state_dict()}
+
+    def load_state_dict(self, state_dict):
+        super().load_state_dict(state_dict["inner"])
+
+
+class NestedAdamW(Nests, optim.AdamW):
+    pass
+
+
+class NestedScheduleFree(Nests, ScheduleFree):
+    pass
+
+
+class Listed(optim.AdamW):
+    """Saves a list with the state of each parameter, and a copy of its options."""
+
+    def state_dict(self):
+        [group] = self.param_groups
+        options = {name: value for name, value in group.items() if name != "params"}
+        return {"entries": [self.state.get(parameter, {}) for parameter in group["params"]], "options": options}
+
+    def load_state_dict(self, state_dict):
+        [group] = self.param_groups
+        self.state.update(zip(group["params"], state_dict["entries"], strict=True))
+        group.update(state_dict["options"])
+
+
+class Delegating(optim.Optimizer):
+    """Has the state dict of another optimizer, and no state of its own."""
+
+    normalizes_gradients = True
+
+    def __init__(self, parameters, lr):
+        self.inner = optim.AdamW(parameters, lr)
+        super().__init__(self.inner.param_groups, {})
+
+    def step(self):
+        self.inner.step()
+
+    def state_dict(self):
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state_dict):
+        self.inner.load_state_dict(state_dict)
+        self.param_groups = self.inner.param_groups
+
+
 def declared_lion(model, lr):
     optimizer = Lion(model.parameters(), lr)
     optimizer.normalizes_gradients = True
@@ -139,6 +189,11 @@ OPTIMIZERS = {
     "declared": declared_lion,
     "sgd": by_name,
     "joined": Joined,
+    "standard": lambda model, lr: optim.AdamW(model.parameters(), lr),
+    "nested": lambda model, lr: NestedAdamW(model.parameters(), lr),
+    "listed": lambda model, lr: Listed(model.parameters(), lr),
+    "delegating": lambda model, lr: Delegating(model.parameters(), lr),
+    "nested modes": lambda model, lr: NestedScheduleFree(model.parameters(), lr),
     "modes": lambda model, lr: ScheduleFree(model.parameters(), lr),
     "lion": lambda model, lr: Lion(model.parameters(), lr),
 }

@@ -13,6 +13,7 @@ from torch import nn
 
 from hvd_gossip import tasks
 from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train import config as configuration, setup
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.computation import Computation
@@ -162,12 +163,16 @@ def take_evaluation_weights(config: TrainConfig, task: Task, model: nn.Module, m
     optimizer: Any = local_optimizer(config, task, model, config.lr.base)
     if not has_modes(optimizer):
         return
-    if mean.optimizer is None:
+    if mean.own_state:
+        with explained("its optimizer cannot load the mean of its states"):
+            optimizer.load_state_dict(mean.own_state)
+    elif mean.optimizer is None:
         raise ValueError("the state of its optimizer cannot be averaged.")
-    state = initial_model.InitialState(mean.optimizer, kind_of(optimizer), {})
-    initial_model.install_optimizer_state(optimizer, model.named_parameters(), state)
-    for group, saved in zip(optimizer.param_groups, mean.optimizer_groups, strict=True):
-        group.update(saved, params=group["params"])
+    else:
+        state = initial_model.InitialState(mean.optimizer, kind_of(optimizer), {})
+        initial_model.install_optimizer_state(optimizer, model.named_parameters(), state)
+        for group, saved in zip(optimizer.param_groups, mean.optimizer_groups, strict=True):
+            group.update(saved, params=group["params"])
     optimizer.eval()
 
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import copy
 import dataclasses
 import warnings
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,11 +19,13 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
-from hvd_gossip.algorithms.optimizer_state import is_averaged
+from hvd_gossip.algorithms.optimizer_state import has_standard_form, is_averaged
 from hvd_gossip.migrations.runs import Conventions, lacks_frozen_parameters
 from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.backends.computation import store_channels_last
-from hvd_gossip.train.backends.optimizer_layout import kind_of
+from hvd_gossip.train.backends.optimizer_layout import kind_of, layout_of
+from hvd_gossip.train.backends.own_state import can_forget, load_own_state, optimizers_in
 from hvd_gossip.train.backends.stored_mean import OptimizerState, StoredMean, read_mean
 from hvd_gossip.train.backends.task_model import model_of
 from hvd_gossip.train.config import folder_options
@@ -40,6 +43,20 @@ from hvd_gossip.utils.torch_internals import own_buffers
 __all__ = ["InitialState", "first_model", "install_optimizer_state", "load", "newest", "stored_decisions"]
 
 
+class OwnState(NamedTuple):
+    """The mean state of optimizers with a format of their own.
+
+    Attributes:
+        state_dict: The mean.
+        groups: The names of the parameters in each of their groups.
+        kept: The names of the tensors that the new model has taken over.
+    """
+
+    state_dict: dict[str, Any]
+    groups: Sequence[Sequence[str | None]]
+    kept: Collection[str]
+
+
 class InitialState(NamedTuple):
     """What a run takes over besides the tensors of its model.
 
@@ -48,11 +65,13 @@ class InitialState(NamedTuple):
         optimizer_kind: their `kind_of`. An optimizer of another kind starts anew.
         attributes: changes of the model as it was built, as `encode_changes` returns them: its buffers that have grown,
             and with `keep_epochs` the Python attributes of the first replica.
+        own_state: the optimizers' whole state, if it has a format of its own.
     """
 
     optimizer: OptimizerState
     optimizer_kind: list[str] | None
     attributes: dict[str, Any]
+    own_state: OwnState | None = None
 
 
 def newest(run: Path) -> tuple[Position, Path]:
@@ -154,14 +173,17 @@ def load(model: nn.Module, config: TrainConfig, task: Task) -> InitialState:
         )
     own.update(kept)
     model.load_state_dict(own)
-    if mean.optimizer is None and other is not None and other.optimizer.name == (config.optimizer.name or "sgd"):
+    own_state = OwnState(mean.own_state, mean.parameter_groups, set(kept)) if mean.own_state else None
+    # Early checkpoints of ranks have only the numbers of the parameters.
+    lacks_names = mean.optimizer is None and own_state is None
+    if lacks_names and other is not None and other.optimizer.name == (config.optimizer.name or "sgd"):
         warnings.warn(f"{run} does not name the parameters of its optimizer, whose state starts anew.", stacklevel=1)
     moments = {name: values for name, values in (mean.optimizer or {}).items() if name in kept}
     # Tensors have been averaged above.
     attributes = {path: value for path, value in mean.attributes.items() if not path.endswith("._buffers")}
     attributes = {path: value for path, value in attributes.items() if "._parameters" not in path}
     attributes = {path: value for path, value in attributes.items() if config.keep_epochs and not new}
-    return InitialState(moments, optimizer_kind(mean, other), attributes | as_changes(model, grown))
+    return InitialState(moments, optimizer_kind(mean, other), attributes | as_changes(model, grown), own_state)
 
 
 def optimizer_kind(mean: StoredMean, other: TrainConfig | None) -> list[str] | None:
@@ -258,10 +280,57 @@ def install_optimizer_state(
     """
     if state.optimizer_kind != kind_of(optimizer):
         return
+    named = list(named)
+    if state.own_state and install_own_state(optimizer, named, state.own_state):
+        return
+    if state.own_state and not state.optimizer:
+        warnings.warn(
+            f"The state of {type(optimizer).__name__} starts anew: its state_dict has a format of its own, which "
+            "cannot be matched with other parameters than those of the run in --init_from.",
+            stacklevel=1,
+        )
+    elif state.optimizer and len(optimizers_in(optimizer)) > 1:
+        load_by_name(optimizer, named, state.optimizer)
+    else:
+        assign_by_name(optimizer, named, state.optimizer, is_stacked)
+
+
+def install_own_state(optimizer: torch.optim.Optimizer, named: Sequence[tuple[str, Tensor]], state: OwnState) -> bool:
+    """Let an optimizer load a state in its own format, and return whether its parameters allow that."""
+    groups = layout_of(optimizer, named).groups
+    if list(map(len, groups)) != list(map(len, state.groups)):
+        return False
+    # A simulation has no names for frozen parameters.
+    if any(new and old and new != old for new, old in zip(chain(*groups), chain(*state.groups), strict=True)):
+        return False
+    own = parameters_of(optimizer)
+    forgotten = [parameter for name, parameter in named if parameter in own and name not in state.kept]
+    if forgotten and not can_forget(optimizer, state.state_dict):
+        return False
+    with explained(f"{type(optimizer).__name__} cannot load the state of the run in --init_from"):
+        load_own_state(optimizer, state.state_dict, forgotten)
+    return True
+
+
+def load_by_name(optimizer: torch.optim.Optimizer, named: Sequence[tuple[str, Tensor]], state: OptimizerState) -> None:
+    """Give a state to a wrapper of other optimizers, whose own attribute `state` they may never read."""
+    state_dict = optimizer.state_dict()
+    if not has_standard_form(state_dict):
+        raise ValueError(f"{type(optimizer).__name__} has changed its state_dict since the run in --init_from.")
+    names = chain(*layout_of(optimizer, named).groups)
+    numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
+    entries = {number: state[name] for number, name in zip(numbers, names, strict=True) if name in state}
+    load_own_state(optimizer, {**state_dict, "state": entries}, forgotten=())
+
+
+def assign_by_name(
+    optimizer: torch.optim.Optimizer, named: Sequence[tuple[str, Tensor]], state: OptimizerState, is_stacked: bool
+) -> None:
+    """Write a copy of each parameter's entries into the optimizer's `state`."""
     own = parameters_of(optimizer)
     for name, parameter in named:
         shape = parameter.shape[1:] if is_stacked else parameter.shape
-        for key, value in state.optimizer.get(name, {}).items() if parameter in own else ():
+        for key, value in state.get(name, {}).items() if parameter in own else ():
             if isinstance(value, Tensor) and value.shape == shape and is_averaged(key, value, shape):
                 # Optimizers keep their state in the memory format of its parameter.
                 optimizer.state[parameter][key] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)

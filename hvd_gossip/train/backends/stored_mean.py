@@ -18,6 +18,7 @@ from hvd_gossip.sim.saved_replicas import saved_replicas
 from hvd_gossip.sim.stack import shapes_of
 from hvd_gossip.train import norms
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
+from hvd_gossip.train.backends.own_state import OwnStateMean, has_own_format
 from hvd_gossip.train.records.checkpoint import read_files
 
 __all__ = ["OptimizerState", "StoredMean", "read_mean"]
@@ -38,6 +39,8 @@ class StoredMean(NamedTuple):
         first_shapes: those in the `state_dict` of the model as it was built, before any buffer has grown.
         optimizer_kind: the result of `kind_of`, if the checkpoint has it.
         optimizer_groups: the parameter groups of one of the optimizers.
+        own_state: the mean of the optimizers' state dicts, if these have a format of their own.
+        parameter_groups: the names of the optimizer's parameters in each group, as in `OptimizerLayout`.
         has_modes: whether `model` has only the weights for training, from which the optimizer derives others.
     """
 
@@ -48,6 +51,8 @@ class StoredMean(NamedTuple):
     first_shapes: Shapes
     optimizer_kind: list[str]
     optimizer_groups: list[dict[str, Any]]
+    own_state: dict[str, Any] | None
+    parameter_groups: list[list[str | None]]
     has_modes: bool
 
 
@@ -106,6 +111,7 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
     """
     model = Means()
     moments = Means()
+    own_state = OwnStateMean()
     attributes = []
     augmentation: list[Tensor] = []
     has_names = True
@@ -122,6 +128,9 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
         has_names &= part.parameters is not None and all(map(has_standard_form, part.optimizers))
         for optimizer in part.optimizers if has_names else ():
             add_optimizer(moments, optimizer, part.parameters or {}, part.is_stacked)
+        for optimizer in part.optimizers:
+            if has_own_format(optimizer) and part.parameters and not part.is_stacked:
+                own_state.add(optimizer, part.parameters.values())
         attributes.append(part.attributes)
         augmentation += part.augmentation
     optimizer_state = by_parameter(moments) if has_names else None
@@ -134,6 +143,8 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
         part.first_shapes,
         layout.kind,
         groups,
+        own_state.result(),
+        layout.groups,
         layout.has_modes,
     )
 

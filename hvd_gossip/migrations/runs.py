@@ -134,7 +134,8 @@ class Conventions(NamedTuple):
         fits_metric: whether the loss replaces the default metric of a model that is no classifier.
         expects_conditional_layers: whether batches and simulated optimizers allow for layers that do not always run.
         keeps_16_bits: whether the model of a task file is trained in the dtypes that its constructor has chosen.
-        rules: 3 since release 0.8.0, 2 during its development, and 1 before. The properties say what depends on it.
+        rules: 4 since release 0.9.0, 3 in 0.8.0, 2 during its development, and 1 before. The properties say what
+            depends on it.
     """
 
     reads_text_verbatim: bool = False
@@ -142,7 +143,7 @@ class Conventions(NamedTuple):
     fits_metric: bool = True
     expects_conditional_layers: bool = True
     keeps_16_bits: bool = False
-    rules: int = 3
+    rules: int = 4
 
     @property
     def trains_in_float32(self) -> bool:
@@ -173,6 +174,11 @@ class Conventions(NamedTuple):
     def fills_skewed_batches(self) -> bool:
         """Whether each non-IID shard gives a full batch in every step, instead of waiting for the largest one."""
         return self.rules >= 3
+
+    @property
+    def counts_blocking_steps(self) -> bool:
+        """Whether the blocking steps of gossip divide by their exact count of labels, instead of an estimate."""
+        return self.rules >= 4
 
 
 def conventions_of(about: Mapping[str, Any]) -> Conventions:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.train.optimizers import create_optimizer, has_modes
 from hvd_gossip.train.options import OWN, LRScheduleConfig, TrainConfig
+from hvd_gossip.train.schedule_checks import check_rates, find_wrong_length
 from hvd_gossip.utils.torch_internals import mark_step_as_called, tensor_hooks
 
 __all__ = [
@@ -35,11 +37,6 @@ __all__ = [
     "prepare",
     "simulated_optimizers",
 ]
-
-NEGLIGIBLE = 0.01
-MIN_LATE_STEPS = 8
-TRIED_STEPS = 20_000
-"""A schedule is tried for at most this many steps, which take about a quarter of a second."""
 
 
 def check_options(config: TrainConfig, task: Task) -> None:
@@ -155,14 +152,21 @@ def use_plain_numbers(optimizer: Optimizer) -> None:
 
 
 def prepare(
-    config: TrainConfig, task: Task, model: nn.Module, steps: int, uses_gain: bool, checks_schedule: bool
+    config: TrainConfig,
+    task: Task,
+    model: nn.Module,
+    steps: int,
+    *,
+    uses_gain: bool,
+    checks_schedule: bool,
+    has_begun: bool,
 ) -> list[str]:
     """Try the task's functions. Freeze the parameters that its optimizer leaves out, and return their names.
 
     Raises:
         ValueError: A function fails, or ignores the learning rate, so that a search for one would compare equal runs.
             Or the method is to take allreduce's step sizes (`uses_gain`), but has no rule for the optimizer.
-            Or the schedule ends long before the run (`checks_schedule`).
+            Or the schedule does not fit the length of the run (`checks_schedule`; see `check_schedule`).
     """
     assert config.lr.base
     first = local_optimizer(config, task, model, config.lr.base)
@@ -180,7 +184,7 @@ def prepare(
             "from its param_groups, and set it in Recipe.lr."
         )
     if config.lr.decay == OWN and checks_schedule:
-        check_schedule(config.task, scheduler, steps)
+        check_schedule(config.task, scheduler, steps, has_begun)
     optimized = parameters_of(first)
     omitted = {name: p for name, p in model.named_parameters() if p.requires_grad and p not in optimized}
     for parameter in omitted.values():
@@ -188,32 +192,17 @@ def prepare(
     return list(omitted)
 
 
-def check_schedule(name: str, scheduler: LRScheduler, steps: int) -> None:
-    """Step a new scheduler, and check that its learning rate is not negligible after the first fifth of a run.
+def check_schedule(name: str, scheduler: LRScheduler, steps: int, has_begun: bool) -> None:
+    """Check that a new scheduler fits the length of the run.
 
     Raises:
-        ValueError: The later rates add up to almost nothing, or stay at a tiny part of the peak.
+        ValueError: It does not. A wrong length is only a warning in a run that has begun, which must be able to resume.
     """
-    if isinstance(scheduler, ReduceLROnPlateau):
-        return
-    mark_step_as_called(scheduler.optimizer)
-    rates: list[float] = []
-    for step in range(min(steps, TRIED_STEPS)):
-        if step:
-            with explained(f"the scheduler of task {name} failed after {step} of {steps} steps"):
-                scheduler.step()
-        rates.append(sum(float(group["lr"]) for group in scheduler.optimizer.param_groups))
-    start = math.ceil(len(rates) / 5)
-    early = rates[:start]
-    late = rates[start:]
-    if len(late) < MIN_LATE_STEPS:
-        return
-    is_stuck = min(late) == max(late) <= 1.001 * NEGLIGIBLE * max(early)
-    if is_stuck or sum(late) <= NEGLIGIBLE * sum(early):
-        raise ValueError(
-            f"task {name}: the scheduler makes the learning rate negligible within {start:,} of {steps:,} steps. It "
-            "steps after each step of the optimizer, so give its lengths in steps instead of epochs."
-        )
+    if problem := find_wrong_length(scheduler, steps):
+        if not has_begun:
+            raise ValueError(f"task {name}: {problem}")
+        warnings.warn(f"task {name}: {problem}", stacklevel=1)
+    check_rates(name, scheduler, steps)
 
 
 def rates_of(optimizer: Optimizer) -> list[Any]:

@@ -75,7 +75,9 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     task = share_task(config, ranks, size) if config.task in LOADED_ONCE else None
     build = partial(setup.build, config, size, task, ada_rule)
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(build))
-    parts = parts._replace(name=name_of(typed, parts.config))
+    # Ranks with other conventions than those in the folder of rank 0 would enter other collectives.
+    stored = {"conventions": parts.conventions, "has_begun": parts.has_begun}
+    parts = parts._replace(name=name_of(typed, parts.config), **from_first(ranks, lambda: stored))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend: type[MPIBackend] = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend

@@ -56,6 +56,7 @@ class Setup(NamedTuple):
         conventions: those that the run was begun with.
         name: what the user calls the method, if that is not its spec string.
         epoch_samples: the number of samples in an epoch of all replicas, or None if it is a pass over the data.
+        has_begun: whether the run has stored results, perhaps with another number of ranks.
     """
 
     config: TrainConfig
@@ -65,6 +66,7 @@ class Setup(NamedTuple):
     conventions: Conventions = Conventions()
     name: str | None = None
     epoch_samples: int | None = None
+    has_begun: bool = False
 
     @property
     def seeds(self) -> Seeds:
@@ -131,8 +133,10 @@ def build(config: TrainConfig, n: int, task: Task | None = None, ada_rule: AdaRu
     if resolved.optimizer.name == "muon":
         models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}
         task = dataclasses.replace(task, models=models)
-    conventions = run_folder.read_conventions(first_part(resolved, n))
-    return Setup(resolved, task, method, graph, conventions, epoch_samples=epoch_samples)
+    first = first_part(resolved, n)
+    conventions = run_folder.read_conventions(first)
+    has_begun = run_folder.has_begun(first)
+    return Setup(resolved, task, method, graph, conventions, epoch_samples=epoch_samples, has_begun=has_begun)
 
 
 def count_steps(config: TrainConfig, task: Task, n: int) -> int:

@@ -1,5 +1,6 @@
 """A task's own recipe on ranks: plain PyTorch's model with allreduce, and the simulator's with every other method."""
 
+import dataclasses
 import sys
 
 import pytest
@@ -56,7 +57,7 @@ def test_balanced_batches_accumulate_in_short_epochs(here, folder, kinds):
 
 
 @pytest.mark.parametrize("kinds", ["adamw,linear,answers", "sgd,linear,ignored"])
-@pytest.mark.parametrize("algorithm", ["allreduce", "mean"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "mean", "gossip"])
 def test_ranks_train_the_model_of_one_replica_on_the_same_global_batch(here, folder, kinds, algorithm):
     options = {"algorithm": algorithm, "allreduce_backend": "mpi" if algorithm == "allreduce" else "horovod"}
     data = {"batch_size": 1, "accumulation": 1}
@@ -99,6 +100,31 @@ def test_ranks_equal_the_simulator_if_batches_have_no_labels(here, folder, kinds
     if here.rank == 0:
         run.simulate(config_of(kinds, here.size, folder / "simulated", data, **method))
         torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "simulated"), rtol=0, atol=2e-5)
+
+
+def test_ranks_count_labels_in_the_same_steps_as_the_simulator(here, folder):
+    # The run is stopped after the first late steps.
+    options = {"algorithm": "gossip:delay=true,tolerance=1", "epochs": 2, "steps_per_epoch": 53}
+    config = config_of("sgd,linear,answers", here.size, folder / "ranks", {"accumulation": 1}, **options)
+    # Clipping would cancel the factor between the estimate and the count.
+    config.optimizer.clip_norm = 0.0
+    train_in_parts(here, config)
+    if here.rank == 0:
+        run.simulate(dataclasses.replace(config, run=str(folder / "simulated")))
+        torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "simulated"), rtol=0, atol=2e-5)
+        assert here.size == 1 or log.read(folder / "ranks/metrics.jsonl")[0]["delayed_part"] > 0
+
+
+@pytest.mark.parametrize("optimizer", ["joined", "listed", "delegating"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "gossip"])
+def test_kept_epochs_have_the_moments_of_any_format(here, folder, optimizer, algorithm):
+    kinds = f"{optimizer},linear,all"
+    old = config_of(kinds, here.size, folder / "old", algorithm=algorithm, elastic=True)
+    with stopped_in_second_epoch():
+        run.build_trainer(old, here).run()
+    new = dataclasses.replace(old, run=str(folder / "new"), init_from=old.run, keep_epochs=True)
+    run.build_trainer(new, here).run()
+    torch.testing.assert_close(weights(folder / "new"), dict(train_plainly(kinds, here.size)[0]), rtol=0, atol=2e-5)
 
 
 @pytest.mark.parametrize("sharding", ["static", "dynamic"])

@@ -14,10 +14,12 @@ from own_recipes import config_of, weights
 from plain_training import stopped_in_second_epoch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from hvd_gossip.algorithms.gossip import FIRST_PAUSE, Delays
 from hvd_gossip.cli.main import main
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.train import run
 from hvd_gossip.train.backends import sampling
+from hvd_gossip.train.backends.label_weights import LabelWeights
 from hvd_gossip.train.export import export
 from hvd_gossip.train.options import DataConfig
 from hvd_gossip.train.own_recipe import check_schedule
@@ -70,12 +72,37 @@ def refusal(capsys, code, *options):
 
 
 @pytest.mark.parametrize("kinds", ["adamw,linear,answers", "sgd,linear,ignored"])
-def test_allreduce_trains_one_model_on_any_number_of_replicas(tmp_path, kinds):
+@pytest.mark.parametrize("algorithm", ["allreduce", "gossip"])
+def test_blocking_steps_train_one_model_on_any_number_of_replicas(tmp_path, kinds, algorithm):
     for n in (1, 2, 4):
-        run.simulate(config_of(kinds, n, tmp_path / str(n), {"batch_size": 4 // n, "accumulation": 1}))
+        run.simulate(
+            config_of(kinds, n, tmp_path / str(n), {"batch_size": 4 // n, "accumulation": 1}, algorithm=algorithm)
+        )
         torch.testing.assert_close(weights(tmp_path / str(n)), weights(tmp_path / "1"), rtol=0, atol=2e-5)
         losses = [[r["train_loss"] for r in log.read(tmp_path / name / "metrics.jsonl")] for name in (str(n), "1")]
         assert losses[0] == pytest.approx(losses[1], rel=1e-4)
+
+
+WEIGHTED = "options.update(loss=nn.CrossEntropyLoss(torch.tensor([1.0, 0.1, 5.0])))"
+
+
+def test_the_default_method_divides_by_the_exact_class_weights():
+    simulate(WEIGHTED)
+    simulate(WEIGHTED, "--algorithm=allreduce", folder="exact")
+    torch.testing.assert_close(weights(Path("run")), weights(Path("exact")), rtol=0, atol=1e-6)
+
+
+def test_only_steps_that_are_known_to_block_wait_for_the_counts(monkeypatch):
+    events = []
+    count_step = Delays.count_step
+    total = LabelWeights._total
+    monkeypatch.setattr(Delays, "count_step", lambda self, late: [events.append("BL"[late]), count_step(self, late)])
+    monkeypatch.setattr(LabelWeights, "_total", lambda *arguments: events.append("c") or total(*arguments))
+    simulate(WEIGHTED, "--algorithm=gossip:delay=true")
+    steps = "".join(events)
+    assert steps.startswith("c" + "cB" * FIRST_PAUSE + "L")
+    assert "cL" not in steps
+    assert "Lc" not in steps
 
 
 ANSWERS = """
@@ -89,7 +116,12 @@ options.update(models=dict(bias=lambda: nn.Conv1d(1, 2, 1)), recipe=Recipe(epoch
 
 @pytest.mark.parametrize(
     "options",
-    ["--algorithm=gossip", "--graph=ring", "--algorithm=adpsgd", "--algorithm=allreduce --on_failure=continue"],
+    [
+        "--algorithm=gossip:delay=true",
+        "--graph=ring",
+        "--algorithm=adpsgd",
+        "--algorithm=allreduce --on_failure=continue",
+    ],
 )
 def test_methods_without_a_barrier_learn_the_frequency_among_all_labels(options):
     # Of all labels, 80 % are 1. With equal weights for the replicas, the model would learn 20 %.
@@ -212,7 +244,7 @@ def test_a_metric_of_single_samples_is_accepted(function):
 def test_usual_schedules_are_accepted(factor):
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
-    check_schedule("t", scheduler, 10_000)
+    check_schedule("t", scheduler, 10_000, has_begun=False)
     assert scheduler.last_epoch == 9_999
 
 
@@ -329,6 +361,21 @@ def test_a_simulation_of_format_5_continues_within_its_epoch(monkeypatch, name):
     expected = json.loads(Path("expected.json").read_text())[name]
     record = log.read(Path(name, "metrics.jsonl"))[-1]
     assert {key: record[key] for key in expected} == pytest.approx(expected, abs=1e-5)
+
+
+def test_stored_gossip_keeps_its_estimate_of_the_labels(tmp_path):
+    data = {"batch_size": 1, "accumulation": 1}
+    config = config_of("sgd,linear,answers", 4, tmp_path / "new", data, algorithm="gossip")
+    # Clipping would cancel the factor between the estimate and the count.
+    config.optimizer.clip_norm = 0.0
+    with stopped_in_second_epoch():
+        run.simulate(config)
+    shutil.copytree("new", "old")
+    about = Path("old/about.json")
+    about.write_text(json.dumps(json.loads(about.read_text()) | {"rules": 3}))
+    run.simulate(config)
+    run.simulate(dataclasses.replace(config, run="old"))
+    assert not torch.allclose(weights(Path("old"))["table.weight"], weights(Path("new"))["table.weight"], atol=1e-4)
 
 
 def test_a_stored_run_keeps_equal_weights_for_its_replicas(tmp_path):

@@ -26,7 +26,7 @@ from hvd_gossip.train.backends.accumulation import accumulate
 from hvd_gossip.train.backends.computation import Computation, warn_of_float16
 from hvd_gossip.train.backends.device import capability
 from hvd_gossip.train.backends.evaluation import Evaluator
-from hvd_gossip.train.backends.label_weights import LabelWeights
+from hvd_gossip.train.backends.label_weights import Count, LabelWeights, is_known_to_block
 from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
 from hvd_gossip.train.backends.same_data import check_ranks, check_workers
@@ -49,6 +49,10 @@ class Stepper(Protocol):
     """What runs the algorithm: the gossip of a rank's optimizer, or the simulator."""
 
     step_count: int
+
+    @property
+    def method(self) -> Method:
+        """The method that runs."""
 
     @property
     def feedback(self) -> Feedback | None:
@@ -117,7 +121,7 @@ class Backend(ABC):
         self.task = self._setup.task
         self.epoch_samples = setup.epoch_samples or len(self.task.train)
         self._accumulates = (setup.config.data.accumulation or 1) > 1
-        self.omitted: list[str] = group.run_collectively(self._try_own_recipe)
+        self.omitted: list[str] = group.run_collectively(lambda: group.warn_on_rank_0(self._try_own_recipe))
         self.computation: Computation = group.run_collectively(self._build_computation)
         self.loader: Loader = group.run_collectively(lambda: self._build_loader(cores))
         self.shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
@@ -138,8 +142,18 @@ class Backend(ABC):
         steps = count_steps(config, self.task, self.replicas)
         uses_gain = bool(self._setup.algorithm.uses_gain) and self.replicas > 1
         return own_recipe.prepare(
-            config, self.task, self.model, steps, uses_gain, self._setup.conventions.checks_recipes
+            config,
+            self.task,
+            self.model,
+            steps,
+            uses_gain=uses_gain,
+            checks_schedule=self._setup.conventions.checks_recipes,
+            has_begun=self._setup.has_begun,
         )
+
+    def _step_weights(self, counts: Sequence[Count]) -> list[float]:
+        """Return the weights of this process's replicas in the next step; all processes call it."""
+        return self._label_weights(counts, is_known_to_block(self.stepper.method, self.stepper.feedback))
 
     def _step_loss(self, loss: Loss, backward: Callable[[Tensor], object] | None = None) -> Loss:
         """Return the function that computes the loss of a step, given that of a batch; see `accumulate`."""

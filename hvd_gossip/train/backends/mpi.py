@@ -123,9 +123,8 @@ class MPIBackend(Backend):
         # The check would make the host wait for a GPU, and only the hooks of a user's model could edit gradients.
         self.optimizer.gossip.may_edit_gradients = is_user_task(config.task)
         self.optimizer_layout = layout_of(self.optimizer, self.model.named_parameters())
-        if state:
-            initial_model.install_optimizer_state(self.optimizer, self.model.named_parameters(), state)
         if config.init_from:
+            ranks.run_collectively(lambda: self._install_optimizer_state(state))
             hvd.broadcast_optimizer_state(self.optimizer)
         self._seed()
         names = [name for name, _ in self.model.named_parameters()]
@@ -155,6 +154,10 @@ class MPIBackend(Backend):
             return self._share_initial_model()
         ranks.run_collectively(lambda: apply(decode_changes(attributes, self._new_model, self._device)))
         return state
+
+    def _install_optimizer_state(self, state: initial_model.InitialState | None) -> None:
+        if state:
+            initial_model.install_optimizer_state(self.optimizer, self.model.named_parameters(), state)
 
     def _new_scaler(self) -> torch.amp.GradScaler:
         scaler = torch.amp.GradScaler(self._device.type, enabled=self.computation.precision == "fp16")
@@ -268,7 +271,7 @@ class MPIBackend(Backend):
             os.kill(os.getpid(), signal.SIGKILL)
         self._unclipped_norm = None
         count = self.shards.counts[0]
-        [weight] = self._label_weights([count])
+        [weight] = self._step_weights([count])
         self._weight = self._share * (weight or 1.0)
         if self._batch is not None and self._accumulates:
             self.optimizer.set_backward_passes_per_step(len(self._batch[0]))

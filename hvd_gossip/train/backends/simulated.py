@@ -189,7 +189,7 @@ class SimulatedBackend(Backend):
     def _step_with(self, compute: Callable[[list[Batch | None]], Tensor]) -> None:
         """Compute the loaded batches with their weights, and record the losses."""
         counts = list(self.shards.counts.values())
-        weights = self._label_weights(counts)
+        weights = self._step_weights(counts)
         if any(weight != 1 for weight, count in zip(weights, counts, strict=True) if count.samples):
             self.sim.gradients.weights = torch.tensor(weights, dtype=torch.float64, device=self._device)
         self._losses.append(compute(self._loaded), [count.density for count in counts])

@@ -84,7 +84,7 @@ class AsynchronousSimulation(SimulatedBackend):
             batch = passes.next()
             prepared = self.shards.prepare(batch, replica, passes.epoch, passes.position)
         count = self.shards.counts[replica]
-        [weight] = self._label_weights([count])
+        [weight] = self._step_weights([count])
         self._begin(replica, count.density, weight)
         return prepared
 

@@ -1,14 +1,52 @@
-"""What a training framework tells a distributed optimizer: the length of the run, and the epoch."""
+"""Wraps the optimizers of a training framework, and tells them the length of the run and the epoch."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import weakref
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.base import uses_graph
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.graphs.fitted_ada import ADA, dense_start, fitted_ada, length_of
+from hvd_gossip.torch.engine.pairing import UNNAMED
 from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.torch.optimizer import DistributedOptimizer
 
-__all__ = ["RunPlan", "begin_epoch", "begin_run"]
+__all__ = ["RunPlan", "begin_epoch", "begin_run", "distribute"]
+
+_options_of: weakref.WeakKeyDictionary[Optimizer, Mapping[str, Any]] = weakref.WeakKeyDictionary()
+"""The options with which `distribute` has wrapped each optimizer."""
+
+
+def distribute(optimizer: Optimizer, model: nn.Module, options: Mapping[str, Any]) -> GossipOptimizer:
+    """Make an optimizer distributed, on all ranks together, unless it already is.
+
+    Raises:
+        ValueError: If somebody else has wrapped it, so that these options would be ignored.
+    """
+    if not isinstance(optimizer, GossipOptimizer) or optimizer.gossip.is_shut_down:
+        distributed = DistributedOptimizer(optimizer, named_parameters(model, optimizer), **options)
+        _options_of[distributed] = options
+        return distributed
+    if options and _options_of.get(optimizer) is not options:
+        raise collective_error(
+            "This optimizer is already distributed. Create a plain one, and pass the options of DistributedOptimizer "
+            "to GossipStrategy, or to GossipTrainer as gossip={...}."
+        )
+    return optimizer
+
+
+def named_parameters(model: nn.Module, optimizer: Optimizer) -> list[tuple[str, Tensor]]:
+    """Return the parameters of a model by name, and those that only its optimizer knows by position."""
+    named: list[tuple[str, Tensor]] = list(model.named_parameters())
+    known = {id(parameter) for _, parameter in named}
+    return named + [(f"{UNNAMED}{i}", p) for i, p in enumerate(parameters_of(optimizer)) if id(p) not in known]
 
 
 class RunPlan(NamedTuple):

@@ -11,12 +11,14 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
 try:
     import lightning
     from lightning.fabric.plugins.environments import MPIEnvironment
     from lightning.pytorch import Callback, LightningModule, Trainer
+    from lightning.pytorch.core.optimizer import LightningOptimizer
     from lightning.pytorch.plugins import TorchCheckpointIO
     from lightning.pytorch.strategies import ParallelStrategy
     from lightning.pytorch.utilities import rank_zero_only
@@ -28,11 +30,10 @@ except ImportError as error:
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.averaging import temporary_mean
-from hvd_gossip.torch.engine.pairing import UNNAMED
 from hvd_gossip.torch.engine.registry import cancel_exchanges, kept_weights_of, parameters_restored
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
-from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run
+from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run, distribute
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.torch.sharded.whole_states import gather_checkpoint, mesh_of, shard_model_state, shard_optimizer_state
 from hvd_gossip.utils import spec_string
@@ -213,8 +214,8 @@ class GossipStrategy(ParallelStrategy):
     """A Lightning strategy that trains with `hvd.DistributedOptimizer`.
 
     All ranks start from the model of rank 0. Validation, testing, prediction and checkpoints use the averaged model,
-    and all ranks hold the averaged model after `fit`. The strategy sets the optimizers' epoch, and fits `graph="ada"`
-    to the length of the run.
+    and all ranks hold the averaged model after `fit`. The strategy wraps all of the trainer's optimizers, also those
+    that are set later. It sets their epoch, and fits `graph="ada"` to the length of the run.
 
     Args:
         options: Keyword arguments for `hvd.DistributedOptimizer`, such as `graph` and `algorithm`. They apply to every
@@ -229,7 +230,10 @@ class GossipStrategy(ParallelStrategy):
     def __init__(self, **options: Any) -> None:
         hvd.init()
         super().__init__(cluster_environment=MPIEnvironment())
-        self._options, self._averaged = options, ExitStack()
+        self._options = options
+        self._averaged = ExitStack()
+        self._step_check = ExitStack()
+        self._checked_epoch: int | None = None
         self._is_averaged = False
         vars(rank_zero_only)["rank"] = hvd.rank()
 
@@ -283,22 +287,54 @@ class GossipStrategy(ParallelStrategy):
         vars(trainer.fit_loop.epoch_loop)["_broadcast_sigterm_tensor"] = do_nothing
         super().setup(trainer)
 
+    @property
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        """The trainer's optimizers. Setting them, on all ranks together, makes them distributed."""
+        return super().optimizers
+
+    @optimizers.setter
+    def optimizers(self, optimizers: list[torch.optim.Optimizer]) -> None:
+        base: Any = ParallelStrategy
+        base.optimizers.fset(self, [self._distribute(optimizer) for optimizer in optimizers])
+        self._checked_epoch = None
+
+    def _distribute(self, optimizer: torch.optim.Optimizer) -> GossipOptimizer:
+        assert self.lightning_module is not None
+        plain = optimizer.optimizer if isinstance(optimizer, LightningOptimizer) else optimizer
+        distributed = distribute(plain, self.lightning_module, self._options)
+        # Lightning itself counts the backward passes of a step, and lets a GAN discard gradients.
+        distributed.gossip.backward_passes.is_strict = "backward_passes_per_step" in self._options
+        return distributed
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Follow what callbacks and the module have done to the optimizers."""
+        assert self.lightning_module is not None
+        trainer = self.lightning_module.trainer
+        for optimizer in self.optimizers:
+            # The list may have been changed in place.
+            runner = self._distribute(optimizer).gossip
+            # `GossipCallback` misses later optimizers, and the tuner runs without callbacks.
+            if not runner.graph_progress.has_framework:
+                begin_run(runner, plan_of(trainer))
+        if self._checked_epoch != trainer.current_epoch:
+            self._checked_epoch = trainer.current_epoch
+            self._step_check.close()
+            if hvd.size() > 1 and parameters_without_optimizer(trainer):
+                hook = register_optimizer_step_pre_hook(partial(refuse_unknown_optimizer, trainer))
+                self._step_check.enter_context(hook)
+
+    def _end_step_check(self) -> None:
+        self._step_check.close()
+        self._checked_epoch = None
+
     def setup_optimizers(self, trainer: Trainer) -> None:
-        """Make the optimizers distributed, and all replicas equal."""
+        """Create the optimizers, and make all replicas equal."""
         assert self.lightning_module is not None
         super().setup_optimizers(trainer)
         hvd.broadcast_parameters(self.lightning_module.state_dict(), root_rank=0)
-        optimizers = [
-            hvd.DistributedOptimizer(optimizer, named_parameters(self.lightning_module, optimizer), **self._options)
-            for optimizer in self.optimizers
-        ]
-        for optimizer in optimizers:
-            # Lightning itself counts the backward passes of a step, and lets a GAN discard gradients.
-            optimizer.gossip.backward_passes.is_strict = "backward_passes_per_step" in self._options
-        self.optimizers = list(optimizers)
         # A module clips through the plugin, which is the user's choice, and no hook of a strategy comes before.
-        plugin = self.precision_plugin
-        vars(plugin)["clip_gradients"] = partial(clip_mean, partial(type(plugin).clip_gradients, plugin))
+        plugin: Any = self.precision_plugin
+        plugin.clip_gradients = partial(clip_mean, partial(type(plugin).clip_gradients, plugin))
 
     def optimizer_step(
         self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any
@@ -375,6 +411,7 @@ class GossipStrategy(ParallelStrategy):
     def on_train_end(self) -> None:
         """Make every replica the mean of all."""
         assert self.lightning_module is not None
+        self._end_step_check()
         hvd.merge(self.lightning_module)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
@@ -427,6 +464,7 @@ class GossipStrategy(ParallelStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         """Give each rank its own replica back."""
+        self._end_step_check()
         self._restore()
 
 
@@ -446,11 +484,24 @@ def clip_mean(
         set_handles_scaling(optimizer, True)
 
 
-def named_parameters(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[tuple[str, torch.Tensor]]:
-    """Return the parameters of a module by name, and those that only its optimizer knows by position."""
-    named: list[tuple[str, torch.Tensor]] = list(module.named_parameters())
-    known = {id(parameter) for _, parameter in named}
-    return named + [(f"{UNNAMED}{i}", p) for i, p in enumerate(parameters_of(optimizer)) if id(p) not in known]
+def parameters_without_optimizer(trainer: Trainer) -> dict[int, str]:
+    """Return the names, by id, of the module's trainable parameters that none of the trainer's optimizers holds."""
+    held = {id(parameter) for optimizer in trainer.optimizers for parameter in parameters_of(optimizer)}
+    named = trainer.lightning_module.named_parameters()
+    return {id(parameter): name for name, parameter in named if parameter.requires_grad and id(parameter) not in held}
+
+
+def refuse_unknown_optimizer(trainer: Trainer, optimizer: torch.optim.Optimizer, *arguments: Any) -> None:
+    """Refuse a step of an optimizer that the module keeps to itself. Under DDP, it would get averaged gradients."""
+    if isinstance(optimizer, GossipOptimizer):
+        return
+    names = parameters_without_optimizer(trainer)
+    for parameter in parameters_of(optimizer):
+        if id(parameter) in names:
+            raise ValueError(
+                f"{type(optimizer).__name__} trains {names[id(parameter)]}, but GossipStrategy cannot average an "
+                "optimizer that Lightning does not know. Return it from configure_optimizers."
+            )
 
 
 def do_nothing() -> None:

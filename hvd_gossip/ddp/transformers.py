@@ -16,6 +16,7 @@ except ImportError as error:
 
 from hvd_gossip.ddp.hooks import int4_hook
 from hvd_gossip.ddp.state import Int4State
+from hvd_gossip.utils.jit_checkpoint import save_in_same_step
 from hvd_gossip.utils.torch_internals import uncompiled, wrap_trainer_checkpoints
 
 __all__ = ["Int4Callback"]
@@ -47,6 +48,7 @@ class Int4Callback(TrainerCallback):
         self._loaded: dict[str, Any] | None = None
         # No event tells a callback from which folder a run resumes.
         wrap_trainer_checkpoints(trainer, self._save, self._load)
+        save_in_same_step(trainer)
 
     def on_train_begin(self, args: Any, *arguments: Any, **options: Any) -> None:
         if args.world_size == 1:

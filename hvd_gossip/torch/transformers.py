@@ -6,7 +6,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -16,6 +16,7 @@ from torch.utils.data import RandomSampler
 
 try:
     import transformers
+    from accelerate.optimizer import AcceleratedOptimizer
     from packaging.version import Version
     from transformers import Trainer, TrainerCallback
 except ImportError as error:
@@ -25,7 +26,12 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.balance.loader import LOADER_OPTIONS, BalancedLoader
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.torch.accelerate import needs_last_pass, runner_of
-from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run
+from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run, distribute
+from hvd_gossip.torch.token_counts import TokenEstimate
+from hvd_gossip.utils.jit_checkpoint import save_in_same_step
+from hvd_gossip.utils.replaced_attributes import replacing
 from hvd_gossip.utils.timer import Blocked
 
 __all__ = ["BalancedTrainer", "GossipTrainer"]
@@ -43,17 +49,32 @@ class MergeAtEnd(TrainerCallback):
 class FollowRun(TrainerCallback):
     """Tells the optimizer the length of the run and the epoch. `state.epoch` lags if the data has no length."""
 
+    def __init__(self) -> None:
+        self._runner: OptimizerRunner | None = None
+        self._epoch = 0
+        self._next_epoch = 0
+
     def on_train_begin(self, args: Any, state: Any, control: Any, *, optimizer: Any, **options: Any) -> None:
-        self._next_epoch = int(state.epoch or 0)
+        self._runner = None
+        self._epoch = int(state.epoch or 0)
+        self._next_epoch = self._epoch
+        if runner := runner_of(optimizer):
+            self.follow(runner, args, state)
+
+    def follow(self, runner: OptimizerRunner, args: Any, state: Any) -> None:
+        """Begin the run for an optimizer, unless it is the one of the last step."""
+        if runner is self._runner:
+            return
+        self._runner = runner
         epochs = None if state.num_train_epochs == sys.maxsize else state.num_train_epochs
         has_step_limit = args.max_steps > 0 or args.num_train_epochs != epochs
-        if runner := runner_of(optimizer):
-            begin_run(runner, RunPlan(epochs, state.max_steps, has_step_limit, self._next_epoch, state.global_step))
+        begin_run(runner, RunPlan(epochs, state.max_steps, has_step_limit, self._epoch, state.global_step))
 
-    def on_epoch_begin(self, *arguments: Any, optimizer: Any, **options: Any) -> None:
-        if runner := runner_of(optimizer):
-            begin_epoch(runner, self._next_epoch)
+    def on_epoch_begin(self, *arguments: Any, **options: Any) -> None:
+        self._epoch = self._next_epoch
         self._next_epoch += 1
+        if self._runner:
+            begin_epoch(self._runner, self._epoch)
 
 
 class LogAtEnd(TrainerCallback):
@@ -74,8 +95,8 @@ class RestoreAfterClipping(TrainerCallback):
 class GossipTrainer(Trainer):
     """A `transformers.Trainer` that gossips. Call `hvd.init_process_group()` before you create its arguments.
 
-    Evaluations and checkpoints use the averaged model, and all ranks hold that model after `train`. The trainer sets
-    the optimizer's epoch, and fits `gossip={"graph": "ada"}` to the length of the run.
+    Evaluations and checkpoints use the averaged model, and all ranks hold that model after `train`. The trainer wraps
+    whichever optimizer it trains with, sets its epoch, and fits `gossip={"graph": "ada"}` to the length of the run.
 
     Args:
         arguments: Passed to `Trainer`.
@@ -85,6 +106,7 @@ class GossipTrainer(Trainer):
 
     Raises:
         ValueError: If the Trainer does not know all ranks, uses FSDP or DeepSpeed, or is given a distributed optimizer.
+            `train` raises it before the first step if the optimizer cannot be wrapped.
     """
 
     def __init__(self, *arguments: Any, gossip: Mapping[str, Any] | None = None, **options: Any) -> None:
@@ -100,21 +122,51 @@ class GossipTrainer(Trainer):
             raise collective_error("GossipTrainer wraps the optimizer itself. Pass a plain one, and gossip={...}.")
         self._gossip: dict[str, Any] = {"backward_passes_per_step": self.args.gradient_accumulation_steps}
         self._gossip.update(gossip or {"algorithm": "gossip"})
+        self._run = FollowRun()
+        self._tokens = TokenEstimate()
         # Other callbacks may save the final model, or set the graph or the epoch themselves.
-        self.callback_handler.callbacks[:0] = [MergeAtEnd(), FollowRun()]
+        self.callback_handler.callbacks[:0] = [MergeAtEnd(), self._run]
+        save_in_same_step(self, start_vote)
 
-    def create_optimizer(self, *arguments: Any, **options: Any) -> Any:
-        optimizer = super().create_optimizer(*arguments, **options)
-        # In a second call of `train`, accelerate has wrapped it.
-        if runner_of(optimizer) is None:
-            self.optimizer: Any = hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._gossip)
-            method = self.optimizer.gossip.method
-            if method.may_delay or not method.algorithm.centralized:
-                # Counting the tokens of all ranks would make every step wait for the slowest one.
-                self.args.average_tokens_across_devices = False
-        return self.optimizer
+    def create_accelerator_and_postprocess(self) -> None:
+        super().create_accelerator_and_postprocess()
+        # Subclasses create optimizers in many ways, but all pass through here before a checkpoint is loaded.
+        self.accelerator.prepare_optimizer = partial(self._prepare_optimizer, self.accelerator.prepare_optimizer)
+
+    def _prepare_optimizer(self, prepare: Callable[..., Any], optimizer: Any, *arguments: Any, **options: Any) -> Any:
+        # accelerate keeps the `step` that it finds, so it has to find ours.
+        if not isinstance(optimizer, AcceleratedOptimizer) and trains(optimizer, self.model):
+            distribute(optimizer, self.model, self._gossip)
+        return prepare(optimizer, *arguments, **options)
+
+    def _runner(self) -> OptimizerRunner:
+        """Return the runner of the optimizer, which a callback may have replaced since the last step."""
+        if self.accelerator.has_lomo_optimizer:
+            raise collective_error("GossipTrainer cannot average LOMO, which has no `step`. Choose another optimizer.")
+        optimizer = self.optimizer
+        if runner := runner_of(optimizer):
+            return runner
+        if isinstance(optimizer, AcceleratedOptimizer) or not trains(optimizer, self.model):
+            raise collective_error(
+                "GossipTrainer cannot average this optimizer. It needs a torch.optim.Optimizer that holds "
+                "parameters of the model, and that no other Accelerator has prepared."
+            )
+        return distribute(optimizer, self.model, self._gossip).gossip
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: torch.device) -> Any:
+        method = self._runner().method
+        waits_for_all = method.algorithm.centralized and not method.may_delay
+        if waits_for_all or hvd.size() == 1 or not self.args.average_tokens_across_devices:
+            return super().get_batch_samples(epoch_iterator, num_batches, device)
+        # Counting the tokens of all ranks would make every step wait for the slowest one.
+        with replacing(self.args, "average_tokens_across_devices", False):
+            batches, tokens = super().get_batch_samples(epoch_iterator, num_batches, device)
+        if tokens is None:
+            return batches, None
+        return batches, self._tokens.count_step(torch.as_tensor(tokens), len(batches))
 
     def training_step(self, model: Any, *arguments: Any, **options: Any) -> Any:
+        self._run.follow(self._runner(), self.args, self.state)
         with self.accelerator.no_sync(model):
             return super().training_step(model, *arguments, **options)
 
@@ -158,6 +210,8 @@ class BalancedTrainer(Trainer):
         self._until_clipped = ExitStack()
         self.add_callback(LogAtEnd())
         self.callback_handler.callbacks.insert(0, RestoreAfterClipping(self._until_clipped))
+        if not isinstance(self, GossipTrainer):
+            save_in_same_step(self)
 
     def train(self, *arguments: Any, **options: Any) -> Any:
         with self._until_clipped, ExitStack() as changes:
@@ -231,6 +285,19 @@ class BalancedTrainer(Trainer):
             self._until_clipped.enter_context(replacing(self.args, "max_grad_norm", max_norm))
 
 
+def trains(optimizer: Any, model: torch.nn.Module) -> bool:
+    """Return whether this is an optimizer of PyTorch that holds parameters of a model."""
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        return False
+    return not set(map(id, model.parameters())).isdisjoint(map(id, parameters_of(optimizer)))
+
+
+def start_vote(request: bool) -> Callable[[], bool]:
+    """Start a vote in the background. Return a function that waits for it, and says whether any rank had a request."""
+    handle = hvd.allreduce_async(torch.tensor([int(request)], device="cpu"), name="jit_checkpoint", op=hvd.Max)
+    return lambda: bool(hvd.synchronize(handle))
+
+
 def call_blocked(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     with Blocked():
         return function(*arguments, **options)
@@ -240,16 +307,3 @@ def without_labels(batch: Mapping[str, Any]) -> dict[str, Any]:
     """Return a batch in which the Trainer counts no tokens."""
     names = [name for name in ("labels", "shift_labels") if torch.is_tensor(batch.get(name))]
     return {**batch, **{name: torch.full_like(batch[name], IGNORED_LABEL, dtype=torch.int64) for name in names}}
-
-
-@contextmanager
-def replacing(owner: object, name: str, value: object) -> Iterator[None]:
-    """Give an object another value for an attribute or a method inside this context."""
-    attributes = vars(owner)
-    before = {name: attributes[name]} if name in attributes else {}
-    attributes[name] = value
-    try:
-        yield
-    finally:
-        del attributes[name]
-        attributes.update(before)

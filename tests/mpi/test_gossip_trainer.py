@@ -122,21 +122,14 @@ def test_the_hook_resumes_exactly_from_a_checkpoint_that_was_moved(here):
 
 
 @pytest.mark.parametrize(
-    ("gossip", "name", "counts_all_tokens"),
-    [
-        ({}, "gossip", True),
-        (LATE, "gossip:delay=true", False),
-        ({"graph": "ring"}, "gossip", False),
-        ({"compression": "int4"}, "mean", True),
-    ],
+    ("gossip", "name"),
+    [({}, "gossip"), (LATE, "gossip:delay=true"), ({"graph": "ring"}, "gossip"), ({"compression": "int4"}, "mean")],
     ids=str,
 )
-def test_any_option_chooses_the_method_as_the_optimizer_does(gossip, name, counts_all_tokens):
-    trainer = build(gossip, max_steps=1, average_tokens_across_devices=True)
-    could_count = trainer.args.average_tokens_across_devices
+def test_any_option_chooses_the_method_as_the_optimizer_does(gossip, name):
+    trainer = build(gossip, max_steps=1)
     trainer.train()
     assert trainer.optimizer.optimizer.gossip.method.name == name
-    assert trainer.args.average_tokens_across_devices == (counts_all_tokens and could_count)
 
 
 def test_steps_make_no_collective_calls_of_torch():

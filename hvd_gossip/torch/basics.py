@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from hvd_gossip.comm.collectives import timeline
-from hvd_gossip.comm.collectives.process_set import add_process_sets, prepare_global_set
-from hvd_gossip.comm.runtime import ports, world
+from hvd_gossip.comm.collectives.process_set import ProcessSet, add_process_sets, prepare_global_set
+from hvd_gossip.comm.runtime import children, ports, world
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.comm.transport.torch_group import keep_launch_order
@@ -58,6 +58,9 @@ def init(
 
     By default, an uncaught exception on any rank ends the whole job from then on.
 
+    In a `multiprocessing` child of a rank, such as a data loader worker, this function starts nothing. With or without
+    it, `rank`, `size` and their relatives return the rank's values there, and collective operations raise an error.
+
     Args:
         comm: An mpi4py communicator, which is duplicated, or a list of ranks. Default: all processes of the job.
         process_sets: A list of `ProcessSet` objects to register. "dynamic" is accepted for compatibility with Horovod.
@@ -75,6 +78,9 @@ def init(
         raise ValueError("on_failure='replace' is only supported by hvd-gossip train. Use 'continue' in a script.")
     if callable(comm):
         raise ValueError("comm must be a communicator, but got a function. To set a graph, call init(topology_fn=...).")
+    if children.parent_rank:
+        init_child(children.parent_rank, process_sets)
+        return
     is_list = isinstance(comm, Iterable) and not hasattr(comm, "Dup")
     if is_list and (ranks := list(comm)):
         world.start_on(ranks, on_failure)
@@ -92,6 +98,15 @@ def init(
         set_topology(topology_fn(size()), is_weighted)
     if rank() == 0:
         warn_of_variables()
+
+
+def init_child(parent: children.ParentRank, process_sets: Any) -> None:
+    """Let a child that imports the script again ask for the numbers of its rank, also within these process sets."""
+    parent.is_freed = False
+    if isinstance(process_sets, Iterable):
+        for number, process_set in enumerate(process_sets, start=1):
+            if isinstance(process_set, ProcessSet) and process_set.ranks is not None:
+                process_set.process_set_id = process_set.process_set_id or number
 
 
 def complete_horovod_variables() -> None:
@@ -117,6 +132,8 @@ def shutdown() -> None:
 
 def is_initialized() -> bool:
     """Return whether `init` has been called since the last `shutdown`."""
+    if children.parent_rank:
+        return not children.parent_rank.is_freed
     return world.started()
 
 

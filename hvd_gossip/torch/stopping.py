@@ -8,7 +8,7 @@ import torch
 
 from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.process_set import coordinator_of, global_process_set
-from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime import children, mpi as MPI, world
 from hvd_gossip.torch.collective_ops.allreduce import allreduce_async
 from hvd_gossip.torch.collective_ops.reduce_op import Max
 from hvd_gossip.torch.collective_ops.submission import synchronize
@@ -24,8 +24,8 @@ def should_stop() -> bool:
     """Return whether SIGUSR1, SIGTERM or Ctrl-C has asked any rank to stop. Call it on all ranks after each step.
 
     The first call waits for all ranks, and installs the signal handlers. Make it right after `init`, so that the
-    workers of data loaders survive SIGUSR1 too. Later, the ranks vote in the background about once a second. All of
-    them get True in the same step, within two votes of the signal, and in every call after that.
+    workers of data loaders survive these signals too. Later, the ranks vote in the background about once a second.
+    All of them get True in the same step, within two votes of the signal, and in every call after that.
 
     With uneven shards or an asynchronous algorithm, ranks have no common last step. Leave the loop on True, call
     `join`, and call this function again: the first call after `join` returns the same value on all ranks.
@@ -42,6 +42,9 @@ def should_stop() -> bool:
         ...         sys.exit(75)  # after saving a checkpoint
         >>> hvd.shutdown()
     """
+    if children.is_importing_script():
+        return False
+    MPI.check_not_forked()
     ranks = world.current()
     if ranks not in _votes:
         cleanups = ExitStack()

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import re
 import signal
 import stat
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -21,6 +19,7 @@ from hvd_gossip.membership import link
 from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.train.process_group import ProcessGroup
+from hvd_gossip.utils.child_signals import follow_parent
 from hvd_gossip.utils.signals import STOP_SIGNALS, StopSignal, VoteSchedule
 
 __all__ = [
@@ -30,8 +29,8 @@ __all__ = [
     "Request",
     "StopCheck",
     "StoppedError",
-    "follow_parent",
     "parse_interval",
+    "shield_worker",
     "start_shielded_server",
 ]
 
@@ -80,19 +79,10 @@ def start_shielded_server() -> None:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def follow_parent(worker: int) -> None:
-    """Let the worker of a data loader end when its rank has ended or signals it, whatever others signal."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-
-    def follow() -> None:
-        while parent.is_alive():
-            if (received := signal.sigtimedwait(STOP_SIGNALS, 1)) and received.si_pid == parent.pid:
-                break
-        os._exit(0)
-
+def shield_worker(worker: int) -> None:
+    """Let the worker of a data loader end when its rank has ended or terminates it, whatever others signal."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    threading.Thread(target=follow, daemon=True).start()
+    follow_parent()
 
 
 def tell_past_launcher(text: str) -> None:

@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
-__all__ = ["STOP_SIGNALS", "StopSignal", "VoteSchedule", "handle_pending", "handling", "shielding_children"]
+__all__ = [
+    "STOP_SIGNALS",
+    "StopSignal",
+    "VoteSchedule",
+    "handle_pending",
+    "handled_by_package",
+    "handling",
+    "relay_stop_requests",
+    "shielding_children",
+]
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 """What schedulers send before they end or preempt a job, and Ctrl-C."""
 MAX_STEPS_PER_VOTE = 64
 
-_replaced: list[tuple[Callable[..., None], Any]] = []
-"""Our handlers for SIGTERM, each with the one that it has replaced."""
+_replaced: list[tuple[Callable[..., None], dict[signal.Signals, Any]]] = []
+"""Our handlers, each with those that it has replaced."""
 _forking = threading.local()
 
 
@@ -91,24 +102,68 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[..., None]) ->
     signals, so that a scheduler's notice to all processes does not kill a data loader's workers.
     """
     earlier = {number: signal.signal(number, handler) or signal.SIG_DFL for number in numbers}
-    if signal.SIGTERM in earlier:
-        _replaced.append((handler, earlier[signal.SIGTERM]))
+    _replaced.append((handler, earlier))
     try:
         yield
     finally:
         for number, previous in earlier.items():
             if signal.getsignal(number) is handler:
                 signal.signal(number, previous)
-        if signal.SIGTERM in earlier:
-            _replaced.remove((handler, earlier[signal.SIGTERM]))
+        _replaced.remove((handler, earlier))
+
+
+def handled_by_package() -> set[int | signal.Signals]:
+    """Return the signals whose current handler was installed by `handling`."""
+    return {number for handler, earlier in _replaced for number in earlier if signal.getsignal(number) is handler}
+
+
+def relay_stop_requests() -> None:
+    """Pass SIGUSR1 on to the script's handler of SIGTERM, or else of SIGINT, unless it has one for SIGUSR1.
+
+    `hvd-gossip launch` and the job scripts send SIGUSR1 in place of these two, on which mpirun would kill the ranks.
+    """
+    if threading.current_thread() is threading.main_thread() and _has_default_action(signal.SIGUSR1):
+        signal.signal(signal.SIGUSR1, _Relay())
+
+
+def _has_default_action(number: int) -> bool:
+    # Python does not know of handlers that are written in C, such as those of `faulthandler.register`.
+    with suppress(OSError):
+        caught = re.search(r"SigCgt:\s*(\w+)", Path("/proc/self/status").read_text(errors="replace"))
+        if caught and int(caught[1], 16) & (1 << (number - 1)):
+            return False
+    return signal.getsignal(number) == signal.SIG_DFL
+
+
+class _Relay:
+    """The handler of `relay_stop_requests`. It equals `SIG_DFL`, since libraries such as Lightning replace no other."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        for meant in (signal.SIGTERM, signal.SIGINT):
+            handler = signal.getsignal(meant)
+            # A fork must not save in place of its rank.
+            if callable(handler) and handler is not signal.default_int_handler and os.getpid() == self._pid:
+                signal.raise_signal(meant)
+                return
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is signal.SIG_DFL
+
+    def __hash__(self) -> int:
+        return hash(signal.SIG_DFL)
 
 
 @contextmanager
 def shielding_children() -> Iterator[None]:
     """Keep SIGUSR1 from the processes that this thread starts inside. Call `handle_pending` to receive it here.
 
-    Launchers signal a rank's whole process group, but the rank needs the workers of its data loaders until it has
-    saved. A spawned process inherits blocked signals, but no handlers.
+    Launchers signal a rank's whole process group, but the rank may need its subprocesses until it has saved. They
+    inherit blocked signals, but no handlers.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     try:
@@ -133,9 +188,9 @@ def _unblock() -> None:
 
 
 def _restore() -> None:
-    for handler, previous in reversed(_replaced):
-        if signal.getsignal(signal.SIGTERM) is handler:
-            signal.signal(signal.SIGTERM, previous)
+    for handler, earlier in reversed(_replaced):
+        if signal.SIGTERM in earlier and signal.getsignal(signal.SIGTERM) is handler:
+            signal.signal(signal.SIGTERM, earlier[signal.SIGTERM])
     _unblock()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from harness import SCRIPTS, finish, start
@@ -37,7 +38,19 @@ def test_all_ranks_run_handlers_and_finalizers_and_write_their_files(python, tmp
 @pytest.mark.parametrize(("n", "starter"), [(2, "package"), (2, "mpi4py"), (2, "nobody"), (0, "package")])
 def test_children_of_a_rank_are_no_ranks_whoever_starts_mpi(run, python, tmp_path, n, starter):
     job = run(n, SCRIPTS / "children.py", tmp_path, starter, *python).check()
-    assert job.err.count("Traceback") == job.err.count("RuntimeError: A forked process") == 1, job.err
+    assert job.err.count("Traceback") == job.err.count("RuntimeError: A child process") == 1, job.err
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_workers_know_their_rank_and_outlive_a_request_to_stop(run, method):
+    job = run(2, SCRIPTS / "loader_workers.py", method).check()
+    assert job.out == "all read\n"
+    assert "Traceback" not in job.err, job.err
+
+
+def test_the_children_of_a_program_that_a_rank_starts_are_independent(run):
+    job = run(2, SCRIPTS / "launches_a_program.py").check()
+    assert sorted(re.findall(r"size (\d)", job.out)) == ["1", "2", "2"], job.text
 
 
 def test_a_folder_for_temporary_files_that_takes_none_is_passed_over(run):

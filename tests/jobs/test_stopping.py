@@ -44,6 +44,15 @@ def test_a_rank_that_ignores_ctrl_c_ends_with_a_second_signal(tmp_path, second):
     rank.wait(LIMIT)
 
 
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 75), (signal.SIGINT, 130)])
+def test_the_handler_of_a_script_gets_its_signal_under_launch(python, tmp_path, number, status):
+    process = launch("-n", "1", *python, SCRIPTS / "own_signal_handler.py", tmp_path, number.name)
+    wait_for((tmp_path / "ready").exists, "the rank does not start", LIMIT)
+    process.send_signal(number)
+    job = finish(process)
+    assert (job.status, job.out) == (status, f"saved on {number.name}\n"), job.text
+
+
 def test_ctrl_c_ends_an_elastic_job_at_its_next_commit(python, tmp_path):
     process = launch("--min-np", "1", *python, SCRIPTS / "elastic_training.py", cwd=tmp_path)
     wait_for((tmp_path / "steps").exists, "the job does not train", LIMIT)

@@ -210,14 +210,6 @@ def test_the_package_runs_as_a_module():
     assert "train" in job.out
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("method", ["forkserver", "spawn"])
-def test_workers_of_a_script_do_not_become_ranks(run, method):
-    """A spawned worker imports the script again, hvd_gossip.torch included: that starts no MPI."""
-    job = run(2, SCRIPTS / "loader_workers.py", method).check()
-    assert job.out.count("all read") == 2
-
-
 def test_help_and_reports_are_printed_once(cli, train, tmp_path):
     job = cli(2, "train", "--help")
     assert (job.status, job.out.count("usage:")) == (0, 1)

@@ -1,7 +1,9 @@
-"""Our signal handlers do not keep forked children alive."""
+"""Our signal handlers do not keep forked children alive, and leave those of a script in force."""
 
 import multiprocessing
 import signal
+import subprocess
+import sys
 import time
 
 import pytest
@@ -25,3 +27,26 @@ def test_a_forked_child_can_be_terminated(owner, delay, tmp_path, monkeypatch):
         assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
     assert child.exitcode == -signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+OWN_HANDLER = "signal.signal(signal.{}, lambda number, _: os._exit(number))"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "status"),
+    [
+        ("", "", -signal.SIGUSR1),
+        ("", OWN_HANDLER.format("SIGTERM"), signal.SIGTERM),
+        (OWN_HANDLER.format("SIGINT"), "", signal.SIGINT),
+        (OWN_HANDLER.format("SIGUSR1"), OWN_HANDLER.format("SIGTERM"), signal.SIGUSR1),
+        ("import faulthandler; faulthandler.register(signal.SIGUSR1)", "", 0),
+        # Lightning requeues a job of Slurm only if it finds no handler.
+        ("", "assert signal.getsignal(signal.SIGUSR1) in (None, signal.SIG_DFL)", -signal.SIGUSR1),
+    ],
+    ids=["none", "sigterm", "sigint", "sigusr1", "native", "library"],
+)
+def test_sigusr1_goes_to_the_handler_that_a_script_has(before, after, status):
+    imports = "import os, signal; from hvd_gossip.utils import signals"
+    lines = [imports, before, "signals.relay_stop_requests()", after, "signal.raise_signal(signal.SIGUSR1)"]
+    done = subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, check=False)
+    assert done.returncode == status, done.stderr

@@ -18,7 +18,7 @@ from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.matching import compare_next, compare_pair
 from hvd_gossip.comm.collectives.operation import CollectiveError, Operation, Plan, Request
 from hvd_gossip.comm.collectives.process_set import prepare_global_set
-from hvd_gossip.comm.runtime import progress_thread
+from hvd_gossip.comm.runtime import mpi as MPI, progress_thread
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread
 from hvd_gossip.comm.runtime.stall import StallContext, Waiting
@@ -131,6 +131,7 @@ class NeighborQueue:
         return self._run_in_order(operation, exchange, nonblocking)
 
     def _run_in_order(self, operation: Operation, exchange: Callable[[], Any], nonblocking: bool) -> Any:
+        MPI.check_not_forked()
         if self._has_thread and (nonblocking or not self._thread.is_idle):
             self._thread.submit(complete, operation, exchange)
         else:

@@ -12,7 +12,7 @@ from hvd_gossip.comm.collectives import timeline
 from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleChecks
 from hvd_gossip.comm.collectives.joined_steps import prepare_requests
 from hvd_gossip.comm.collectives.operation import CollectiveError
-from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime import mpi as MPI, world
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.communicators import Communicators, finish_sweeps
 from hvd_gossip.comm.runtime.job import check_communicator, create_group
@@ -157,6 +157,7 @@ def coordinator_of(process_set: ProcessSet) -> Coordinator:
         HorovodInternalError: not initialized; it is a ValueError too.
         ValueError: no usable set, or one without this rank.
     """
+    MPI.check_not_forked()
     try:
         world.current()
     except ValueError as error:

@@ -101,6 +101,7 @@ class CollectiveChecks:
         return totals[: len(numbers)] if len(numbers) <= HEADER_NUMBERS else self._sum(numbers, purpose)
 
     def _sum(self, numbers: Sequence[int], purpose: str) -> list[int]:
+        MPI.check_not_forked()
         totals = np.array(numbers, np.uint64)
         self.wait(start_allreduce(self.comm, totals, MPI.SUM).Test, purpose)
         return totals.tolist()

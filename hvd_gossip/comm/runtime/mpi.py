@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 import psutil
 
-from hvd_gossip.comm.runtime import launcher, ports, process
+from hvd_gossip.comm.runtime import children, launcher, ports, process
 from hvd_gossip.comm.runtime.network import has_rdma
 from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
 from hvd_gossip.utils.compiled import load_library
@@ -60,10 +60,13 @@ def load(adds_no_ranks: bool = False) -> Any:
 
     Raises:
         MissingLibraryError: there is no MPI; says what to do.
+        RuntimeError: this process is a child of a rank.
     """
     global _module, _can_signal_job
     if _module is not None:
         return _module
+    if children.parent_rank:
+        children.refuse()
     try:
         launcher.forget_inherited_rank()
         # The script may have chosen a transport since `ports.close_early`.
@@ -143,13 +146,10 @@ def check_not_forked() -> None:
     """Check that this process may talk to other ranks.
 
     Raises:
-        RuntimeError: it is a fork.
+        RuntimeError: it is a fork or another child of a rank.
     """
-    if is_fork:
-        raise RuntimeError(
-            "A forked process, such as a data loader worker, cannot take part in collective operations. Call them in "
-            "the rank's main process."
-        )
+    if is_fork or children.parent_rank:
+        children.refuse()
 
 
 def leave_running(ending: Callable[[], None] | None = None) -> None:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, shutdown, stall
+from hvd_gossip.comm.runtime import children, job, launcher, mpi as MPI, shutdown, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error
 from hvd_gossip.comm.runtime.communicators import Communicators, Service, finish_sweeps, retire
 from hvd_gossip.comm.runtime.emulated_nodes import emulated_node
@@ -22,6 +22,7 @@ from hvd_gossip.comm.runtime.recovery import ON_FAILURE, Recovery
 from hvd_gossip.comm.runtime.stall_inspector import StallInspector
 from hvd_gossip.membership import link
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.signals import relay_stop_requests
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -289,10 +290,15 @@ def start(comm: Intracomm | None = None, on_failure: str = "abort") -> World:
 
     Raises:
         ValueError: `on_failure` is unknown, or this job cannot go on without a rank.
+        RuntimeError: this process is a child of a rank.
     """
+    if children.parent_rank:
+        children.refuse()
+    relay_stop_requests()
     link.connect()
     with link.waiting():
         ranks = _start(comm, on_failure)
+    children.hand_down(ranks)
     link.note(has_started=True)
     return ranks
 
@@ -389,17 +395,20 @@ def reorder(ranks: Sequence[int]) -> World:
     stall.monitor = stall.Monitor()
     _current = World(comm, "abort" if previous.recovery is None else "continue", previous.name)
     inspect_stalls(_current)
+    children.hand_down(_current)
     comm.Free()
     return _current
 
 
 def current() -> World:
-    """Return the world that `start` created.
+    """Return the world that `start` created. A child of a rank that is no fork gets only the numbers of that world.
 
     Raises:
         ValueError: `start` has not been called.
     """
     if _current is None:
+        if children.parent_rank and not children.parent_rank.is_freed:
+            return cast("World", children.parent_rank)
         reason = "hvd_gossip has been shut down" if _has_stopped else "hvd_gossip is not initialized"
         raise ValueError(f"{reason}: call hvd_gossip.torch.init() first")
     return _current
@@ -422,6 +431,7 @@ def stop() -> None:
     wait_for_survivors()
     if _current is not None:
         _current.free()
+        children.hand_down(children.numbers_of(_current))
         _current, _has_stopped = None, True
         if stall.monitor.inspect is not None and shutdown.inspect_end is not None:
             # Others may still need this rank.

@@ -19,7 +19,7 @@ from hvd_gossip.tasks.datasets import fetch_augmented, targets_of
 from hvd_gossip.tasks.user_task import may_draw_numbers
 from hvd_gossip.train.backends.accumulation import split_indices, weighted_batches
 from hvd_gossip.train.backends.batch_buffers import BatchBuffers, Delivery, free_shared_memory
-from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
+from hvd_gossip.train.interruptions import shield_worker, start_shielded_server
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.seeding import Purpose, Seeds, combine, seeded
 from hvd_gossip.utils.socket_folder import choose_socket_folder
@@ -235,7 +235,7 @@ def loader_options(workers: int, seed: int, rank: int, is_for_gpu: bool = False)
         "multiprocessing_context": "forkserver" if workers else None,
         # It seeds the workers, whose random transforms must differ between replicas.
         "generator": torch.Generator().manual_seed(seed + 4_000_037 * rank),
-        "worker_init_fn": follow_parent,
+        "worker_init_fn": shield_worker,
         "persistent_workers": workers > 0,
         "pin_memory": is_for_gpu and workers > 0,
     }

@@ -34,6 +34,8 @@ from hvd_gossip.utils.tables import print_table, terminal_table, without_empty_c
 
 MAX_RANKS = 16384
 """The tag of an emulated message is its peer's rank, and MPI guarantees only about twice as many tags."""
+COSTS = {"network_bytes": ("MB sent", 1e6), "peak_bytes": ("peak GB", 1e9), "waits": ("host's waits", 1)}
+"""The label and the unit of the figures that are drawn as bars. A CPU has only the first."""
 LEGEND = """\
 Each time is followed by its limit: the longer of the step without communication and the link's time for the bytes.
 MB sent: by a node to other nodes in a step. Waits: the calls in a step in which the host waits for the GPU.
@@ -119,22 +121,30 @@ def print_model(model: str, results: dict[str, Figures], speeds: list[float]) ->
 
 
 def draw(report: Figures, path: Path) -> None:
-    """Plot the step times of each model against the speed of the link."""
+    """Plot a row for each model: the step times against the speed of the link, and then the other costs."""
     models = {model: results for model, results in report["models"].items() if "error" not in results["alone"]}
     if not models:
         return
-    figure, axes = plotting.grid(1, len(models), shared=False, title_lines=2)
+    costs = [key for key in COSTS if key in next(iter(models.values()))["alone"]]
+    figure = plotting.blank_figure(4.5 + 2 * len(costs), 3.3 * len(models))
+    widths = [2.5] + [1] * len(costs)
+    rows = figure.subplots(len(models), len(widths), squeeze=False, width_ratios=widths)
     places = range(len(report["gbits"]))
-    for axis, (model, results) in zip(axes[0], models.items(), strict=True):
-        for index, (method, (label, _)) in enumerate(steps.METHODS.items()):
-            if "step_ms" in results.get(method, {}):
-                look = {"linestyle": "--"} if method in steps.RIVALS else {}
-                plotting.draw_curve(axis, index, label, places, results[method]["step_ms"], **look)
-        axis.set_yscale("log")
-        axis.set_title(describe_model(Path(model).name, results["alone"]).replace(": ", "\n"), fontsize="medium")
-        layout = f"{report['nodes']} × {report['gpus_per_node']} {report['machine']['device']}"
-        plotting.label_axis(axis, "ms per step", f"emulated link of each node ({layout})")
-        axis.set_xticks(places, list(map(name_speed, report["gbits"])))
+    layout = f"{report['nodes']} × {report['gpus_per_node']} {report['machine']['device']}"
+    for (times, *bars), (model, results) in zip(rows, models.items(), strict=True):
+        measured = [method for method, figures in results.items() if "error" not in figures]
+        for position, method in enumerate(measured):
+            figures = results[method]
+            index = list(steps.METHODS).index(method)
+            look = {"linestyle": "--"} if method in steps.RIVALS else {}
+            plotting.draw_curve(times, index, steps.METHODS[method][0], places, figures["step_ms"], **look)
+            for axis, key in zip(bars, costs, strict=True):
+                axis.barh(-position, figures[key] / COSTS[key][1], color=plotting.style(index)["color"])
+                axis.set(xlabel=COSTS[key][0], yticks=[])
+        times.set_yscale("log")
+        times.set_title(describe_model(Path(model).name, results["alone"]), fontsize="medium")
+        plotting.label_axis(times, "ms per step", f"emulated link of each node ({layout})")
+        times.set_xticks(places, list(map(name_speed, report["gbits"])))
     plotting.legend(figure)
     plotting.save(figure, path)
 
@@ -158,7 +168,7 @@ def parse_options() -> argparse.Namespace:
     add("--folder", help="folder with the data of a task file")
     add("--seconds", type=float, default=1.0, help="time per method and speed, for at least one step (default: 1)")
     add("--json", type=Path, help="file to write all figures to, including the time of each kernel")
-    add("--plot", type=Path, help="PNG, SVG or PDF file to draw the times in")
+    add("--plot", type=Path, help="PNG, SVG or PDF file to draw the figures in")
     options = parser.parse_args()
     try:
         check_options(options)

@@ -34,7 +34,7 @@ def test_every_method_sends_its_bytes_and_takes_the_time_of_the_link(tmp_path):
     out, results = benchmark(tmp_path, "tiny", "--nodes", "4", "--plot", tmp_path / "steps.png")
     sent = models_sent(results)
     allreduce = 2 * 3 / 4
-    assert 0 < sent.pop("powersgd") < allreduce / 2
+    assert 0 < sent.pop("powersgd") == sent.pop("powersgd_flat") < allreduce / 2
     expected = {"alone": 0, "ddp": allreduce, "ddp_bf16": allreduce / 2, "one_peer": 1 / 2}
     expected |= dict.fromkeys(["mean", "hook", "late"], allreduce * FOUR_BITS)
     # AdamW's squares travel too, in 36 bytes for 64 values.

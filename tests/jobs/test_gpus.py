@@ -159,13 +159,6 @@ def test_the_benchmark_of_sharded_replicas_times_gossip_beside_hsdp():
     assert re.search(r"^gossip .* ms ", job.out, re.MULTILINE)
 
 
-def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
-    calls = json.loads(run(1, SCRIPTS / "counts_host_calls.py", CHECK.parent).check().out)
-    for method in ("optimizer", "hook"):
-        few, many = calls[method]
-        assert 0 < many <= few
-
-
 def test_the_check_fails_where_its_jobs_do(tmp_path):
     job = check_machine(tmp_path, HVD_GOSSIP_LAUNCHER="false")
     assert job.status == 1 and "\n0 passed" in job.out

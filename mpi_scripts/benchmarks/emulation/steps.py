@@ -54,8 +54,8 @@ def data_parallel(
         return methods.data_parallel(workload.model, lambda _: workload.optimizer, hook, state(), **options)
 
 
-def power_sgd(cluster: Cluster, workload: Workload, has_one_bucket: bool = True) -> methods.Training:
-    """Train by PowerSGD. Its hook waits for the GPU in each bucket, and batches the matrices of one bucket."""
+def power_sgd(cluster: Cluster, workload: Workload, has_one_bucket: bool = False) -> methods.Training:
+    """Train by PowerSGD. One bucket gives up overlap, but saves the hook's waits and batches more matrices."""
     state = partial(powerSGD_hook.PowerSGDState, None, 16, start_powerSGD_iter=2, batch_tensors_with_same_shape=True)
     megabytes = 1 + int(methods.megabytes(workload.model)) if has_one_bucket else None
     return data_parallel(cluster, workload, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=megabytes)
@@ -75,7 +75,7 @@ METHODS: dict[str, tuple[str, Callable[[Cluster, Workload], methods.Training]]] 
     "ddp": ("DDP", data_parallel),
     "ddp_bf16": ("DDP, bf16 hook", partial(data_parallel, hook=methods.bf16_hook)),
     "powersgd": ("PowerSGD, rank 16", power_sgd),
-    "powersgd_buckets": ("PowerSGD, DDP's buckets", partial(power_sgd, has_one_bucket=False)),
+    "powersgd_flat": ("PowerSGD, one bucket", partial(power_sgd, has_one_bucket=True)),
     "mean": ("4-bit mean", partial(ours, algorithm="auto")),
     "hook": ("4-bit hook", partial(data_parallel, hook=int4_hook, state=Int4State)),
     # The emulated means would otherwise end the late steps.
@@ -87,7 +87,7 @@ METHODS: dict[str, tuple[str, Callable[[Cluster, Workload], methods.Training]]] 
     ),
 }
 """The label of each method, and the function that wraps a model."""
-RIVALS = ("alone", "ddp", "ddp_bf16", "powersgd", "powersgd_buckets")
+RIVALS = ("alone", "ddp", "ddp_bf16", "powersgd", "powersgd_flat")
 
 
 def step_of(workload: Workload, training: methods.Training, device: torch.device) -> Callable[[], None]:

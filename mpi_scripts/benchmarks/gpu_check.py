@@ -24,6 +24,8 @@ def parse_arguments() -> argparse.Namespace:
     parts = "\n".join(f"  {part:<11} {' '.join(checks)}" for part, checks in plan.list_checks().items())
     parser = argparse.ArgumentParser(
         prog="gpu_check.sh",
+        # A file after --only would be taken for a name.
+        usage="%(prog)s [FILE] [options]",
         description=__doc__,
         epilog=f"parts and their checks:\n{parts}",
         formatter_class=argparse.RawDescriptionHelpFormatter,

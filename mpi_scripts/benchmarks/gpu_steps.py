@@ -4,7 +4,7 @@
     python mpi_scripts/benchmarks/gpu_steps.py my_task.py --nodes 4 --gpus_per_node 8 --gbits 400 100
 
 Kernels, streams and the host's work are real. Each transfer holds a stream for as long as its link would take. Start
-this script without mpirun. Without a GPU it runs on the CPU, where transfers do not overlap with computation.
+this script without mpirun. Without a GPU it runs on the CPU, where only the bytes mean anything.
 """
 
 from __future__ import annotations
@@ -38,9 +38,11 @@ COSTS = {"network_bytes": ("MB sent", 1e6), "peak_bytes": ("peak GB", 1e9), "wai
 """The label and the unit of the figures that are drawn as bars. A CPU has only the first."""
 LEGEND = """\
 Each time is followed by its limit: the longer of the step without communication and the link's time for the bytes.
-MB sent: by a node to other nodes in a step. Waits: the calls in a step in which the host waits for the GPU.
+Per step, a node sends so many MB to other nodes, and a rank starts so many transfers. Repeat a run to see its noise.
 Left out: NCCL's kernels and buffers, protocol overhead, congestion, stragglers, the latency of MPI's small messages,
 data loading, and accuracy. Gossip takes only late steps here, but blocks in some steps of a real run."""
+ON_GPU = "Waits are the calls in a step in which the host waits for the GPU, on the fastest link."
+ON_CPU = "There is no GPU, so only the bytes mean anything. These times say nothing about a cluster of GPUs."
 
 
 def run_apart(function: Callable[..., Figures], *arguments: object) -> Figures:
@@ -122,9 +124,7 @@ def print_model(model: str, results: dict[str, Figures], speeds: list[float]) ->
 
 def draw(report: Figures, path: Path) -> None:
     """Plot a row for each model: the step times against the speed of the link, and then the other costs."""
-    models = {model: results for model, results in report["models"].items() if "error" not in results["alone"]}
-    if not models:
-        return
+    models = report["models"]
     costs = [key for key in COSTS if key in next(iter(models.values()))["alone"]]
     figure = plotting.blank_figure(4.5 + 2 * len(costs), 3.3 * len(models))
     widths = [2.5] + [1] * len(costs)
@@ -143,7 +143,7 @@ def draw(report: Figures, path: Path) -> None:
                 axis.set(xlabel=COSTS[key][0], yticks=[])
         times.set_yscale("log")
         times.set_title(describe_model(Path(model).name, results["alone"]), fontsize="medium")
-        plotting.label_axis(times, "ms per step", f"emulated link of each node ({layout})")
+        plotting.label_axis(times, "ms per step (logarithmic)", f"emulated link of each node ({layout})")
         times.set_xticks(places, list(map(name_speed, report["gbits"])))
     plotting.legend(figure)
     plotting.save(figure, path)
@@ -163,9 +163,10 @@ def parse_options() -> argparse.Namespace:
         default=[NVLINK_GBITS, 100, 25, 10],
         help="speeds of a node's link in Gbit/s, in each direction (default: 3600, which is NVLink's, 100, 25 and 10)",
     )
-    add("--methods", nargs="+", default=list(steps.METHODS), help=f"some of {', '.join(steps.METHODS)} (default: all)")
+    names = "; ".join(f"{method} ({label})" for method, (label, _) in steps.METHODS.items())
+    add("--methods", nargs="+", default=list(steps.METHODS), help=f"some of: {names} (default: all)")
     add("--batch_size", type=int, help="samples per GPU (default: 128 images, 8 sequences, or that of the task)")
-    add("--folder", help="folder with the data of a task file")
+    add("--data.folder", dest="folder", help="folder with the data of a task file")
     add("--seconds", type=float, default=1.0, help="time per method and speed, for at least one step (default: 1)")
     add("--json", type=Path, help="file to write all figures to, including the time of each kernel")
     add("--plot", type=Path, help="PNG, SVG or PDF file to draw the figures in")
@@ -210,7 +211,7 @@ def main() -> None:
         sys.exit(f"The GPU or NCCL does not start: {machine['error']}")
     machine["versions"] = f"Python {platform.python_version()}, {machine['versions']}"
     print(f"{machine['device']} as rank 0 of {options.nodes} × {options.gpus_per_node}; {machine['versions']}")
-    if "nccl_us" in machine:
+    if machine["device"] != "CPU":
         costs = f"{machine['emulated_us']:.0f} µs, and a call of NCCL with one rank {machine['nccl_us']:.0f} µs"
         print(f"An emulated transfer costs the host {costs}.")
     report = {"machine": machine, "models": {}}
@@ -221,9 +222,10 @@ def main() -> None:
         print_model(model, report["models"][model], options.gbits)
         if options.json:
             options.json.write_text(json.dumps(report, indent=1))
-    print(LEGEND)
-    if options.plot:
-        draw(report, options.plot)
+    if measured := {model: results for model, results in report["models"].items() if "error" not in results["alone"]}:
+        print(LEGEND, ON_CPU if machine["device"] == "CPU" else ON_GPU, sep="\n")
+        if options.plot:
+            draw(report | {"models": measured}, options.plot)
     sys.exit(any("error" in figures for results in report["models"].values() for figures in results.values()))
 
 

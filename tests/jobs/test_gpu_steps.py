@@ -46,6 +46,7 @@ def test_every_method_sends_its_bytes_and_takes_the_time_of_the_link(tmp_path):
         assert figures["link_ms"][1] == pytest.approx(8 * figures["network_bytes"] / SLOW_GBITS / 1e6)
         assert figures["step_ms"][1] >= 0.9 * figures["link_ms"][1], method
     assert "NVLink" in out and "0.2 Gbit/s" in out and "D-PSGD, one peer" in out and "Left out: " in out
+    assert ("only the bytes mean anything" in out) == ("peak_bytes" not in results["alone"])
     assert Image.open(tmp_path / "steps.png").width > 400
 
 

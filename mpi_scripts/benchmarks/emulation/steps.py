@@ -79,10 +79,10 @@ METHODS: dict[str, tuple[str, Callable[[Cluster, Workload], methods.Training]]] 
     "mean": ("4-bit mean", partial(ours, algorithm="auto")),
     "hook": ("4-bit hook", partial(data_parallel, hook=int4_hook, state=Int4State)),
     # The emulated means would otherwise end the late steps.
-    "late": ("late steps", partial(ours, algorithm="gossip:tolerance=1e9")),
-    "ring": ("default on a ring", partial(ours, graph="ring")),
+    "late": ("gossip, late steps", partial(ours, algorithm="gossip:tolerance=1e9")),
+    "ring": ("gossip on a ring", partial(ours, graph="ring")),
     "one_peer": (
-        "D-PSGD, one peer",
+        "D-PSGD, one peer, overlap",
         partial(ours, algorithm="dpsgd:order=awc", graph="one_peer_exponential", compression="bf16", overlap=True),
     ),
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -118,7 +119,11 @@ MODELS: dict[str, Callable[[int | None], Workload]] = {
 def task_model(path: str, folder: str | None, batch_size: int | None, device: torch.device) -> Workload:
     """Return the default model of a task file, with its recipe as `hvd-gossip train` applies it."""
     config = TrainConfig(task=path, data=DataConfig(folder=folder, batch_size=batch_size))
-    model, setup = build_model(setups.build(config, 1), device, devices.capability(device))
+    with warnings.catch_warnings():
+        # These warnings are about epochs and learning rates, which a timing does not have.
+        warnings.filterwarnings("ignore", "--")
+        setup = setups.build(config, 1)
+    model, setup = build_model(setup, device, devices.capability(device))
     config = setup.config
     computation = Computation(setup, model, device, config.precision)
     optimizer = local_optimizer(config, setup.task, model, LEARNING_RATE)

@@ -110,7 +110,8 @@ def round_band(logarithms, is_member, intervals: tl.constexpr):
     distances = tl.where(is_member, top - logarithms, 0)
     exact = bits_of(largest_of(distances).to(tl.float32) * (1 / intervals))
     word = (tl.maximum(exact, MIN_SPACING) - MIN_SPACING + (1 << 21) - 1) >> 21
-    levels = (distances.to(tl.float32) * tl.div_rn(tl.full((COLUMNS,), 1, tl.float32), spacing_of(word)) + 0.5).to(tl.int32)
+    per_level = tl.div_rn(tl.full((COLUMNS,), 1, tl.float32), spacing_of(word))
+    levels = (distances.to(tl.float32) * per_level + 0.5).to(tl.int32)
     base = tl.where(is_member, top % (1 << 23) + MIN_SPACING, 0)
     wanted = sum_of(float_of(base - distances).to(tl.int32))
     sent = sum_of(float_of(base - levels * spacing_of(word).to(tl.int32)).to(tl.int32))

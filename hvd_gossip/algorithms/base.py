@@ -76,6 +76,7 @@ class LocalOptimizer:
         The last dimension is kept with a length of 1, so that the result can scale a buffer.
 
         Example:
+            >>> import torch
             >>> x = [torch.tensor([[1.0, 2.0], [3.0, 4.0]]), torch.ones(2, 1)]
             >>> LocalOptimizer(print).dot(x, x).tolist()
             [[6.0], [26.0]]

@@ -49,18 +49,23 @@ def faulty_job(driver, python, *checks):
     return driver.jobs.Job("faulty", command, checks, 2, environment=WITHOUT_GPU)
 
 
+SOME_CHECKS = "doctor torch/rebuilt torch/means torch/waits staged/resume direct/values train/ada hook fsdp_hook"
+
+
 @pytest.mark.slow
-def test_the_check_of_a_machine_passes_on_cpus(driver, tmp_path):
-    out = check_machine(tmp_path).check().out
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("names", [SOME_CHECKS, pytest.param("", marks=pytest.mark.exhaustive)], ids=["some", "all"])
+def test_the_check_of_a_machine_passes_on_cpus(driver, tmp_path, names):
+    out = check_machine(tmp_path, *(["--only", *names.split()] if names else [])).check().out
     passed = {check for word, check, _ in verdicts(out) if word == "PASS"}
     skipped = {check for word, check, _ in verdicts(out) if word == "SKIP"}
-    checks = set(driver.plan.select([]))
-    assert skipped == set(driver.plan.select(["direct", "memory", "waits", "speed", "steps", "tests"]))
+    checks = set(driver.plan.select(names.split()))
+    assert skipped == checks & set(driver.plan.select(["direct", "memory", "waits", "speed", "steps", "tests"]))
     assert passed == checks - skipped
     assert passed <= set(re.findall(r"^TIME (\S+): [\d.]+ s$", out, re.MULTILINE))
     for line in (
-        "PASS torch/values: random_ring, .* by gloo",
-        "PASS staged/values: random_ring, .* by mpi",
+        "PASS torch/rebuilt: .* by gloo",
+        "PASS staged/resume: ",
         "PASS torch/means: 4 bits between nodes: 4",
         "PASS hook/ddp: 4 bits with compression auto: 4",
         "PASS train/ada: the same command resumes it: . of 3 epochs",
@@ -69,6 +74,8 @@ def test_the_check_of_a_machine_passes_on_cpus(driver, tmp_path):
         "CPUs cannot show: NCCL",
     ):
         assert re.search(f"^{line}", out, re.MULTILINE), out
+    for part, transport in {} if names else {"torch": "gloo", "staged": "mpi"}.items():
+        assert re.search(f"^PASS {part}/values: random_ring, .* by {transport}", out, re.MULTILINE), out
 
 
 @pytest.mark.exhaustive
@@ -89,6 +96,14 @@ def test_a_check_that_raises_or_crashes_hides_no_other(driver, python):
     assert [(word, check) for word, check, _ in found] == list(zip(words, ["raises", *job.checks], strict=True)), out
     assert "RuntimeError: no luck" in found[1][2]
     assert found[4][2].endswith("(rank 1)")
+
+
+def test_an_error_is_named_although_it_overtakes_the_beginning_of_its_check(driver):
+    lines = "RuntimeError: no luck", '@gpu_check ["begin", "raises"]'
+    job = driver.jobs.Job("early", ["sh", "-c", 'printf "%s\\n" "$0" "$1"; exit 1', *lines], ["raises"], 1)
+    assert verdicts(run_job(driver, job)) == [
+        ("FAIL", "raises", "the job ended with status 1 after RuntimeError: no luck")
+    ]
 
 
 def test_a_check_that_hangs_is_ended_and_hides_no_other(driver, python):

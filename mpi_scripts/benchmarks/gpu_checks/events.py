@@ -28,10 +28,10 @@ def send(kind: str, *texts: str) -> None:
 
 
 def parse(line: str) -> list[list[str]]:
-    """Return the events in a line of output. Ordinary text becomes a note."""
+    """Return the events in a line of output. Ordinary text becomes ("output", text)."""
     text, _, encoded = line.partition(MARK)
     try:
         events = [json.loads(encoded)] if encoded else []
     except ValueError:
         return [["verdict", "FAIL", f"other output has garbled a result: {line.strip()}"]]
-    return [["note", text.rstrip()], *events] if text.strip() else events
+    return [["output", text.rstrip()], *events] if text.strip() else events

@@ -69,6 +69,7 @@ class JobRun:
         self._report = report
         self._checks = list(job.checks)
         self._begun = 0
+        self._error = ""
         self._enter(None, START_SECONDS)
 
     def _enter(self, check: str | None, seconds: float) -> None:
@@ -76,7 +77,6 @@ class JobRun:
         self._since = time.monotonic()
         self._allowed = seconds
         self._notes = 0
-        self._error = ""
 
     @property
     def _label(self) -> str:
@@ -103,6 +103,7 @@ class JobRun:
     def _attempt(self) -> str | None:
         """Run the remaining checks, and return what has gone wrong with the job, if anything."""
         self._enter(None, START_SECONDS)
+        self._error = ""
         command = [*self._job.command, f"--first={self._begun}", f"--seconds={self._limits.check_seconds}"]
         try:
             process = subprocess.Popen(
@@ -148,6 +149,11 @@ class JobRun:
                 self._enter(self._prefix + texts[0], self._limits.check_seconds)
             case "verdict":
                 self._report.verdict(texts[0], self._label, texts[1])
+            case "output":
+                # An uncaught error ends the job. Another rank's traceback may overtake the events of rank 0.
+                if not self._error and (found := ERROR.search(texts[0])):
+                    self._error = f" after {found[0][:300]}"
+                self._note(texts[0])
             case "note":
                 self._note(texts[0])
             case "end":
@@ -159,8 +165,6 @@ class JobRun:
         return "" if self._job.checks else f"{self._job.name}::"
 
     def _note(self, text: str) -> None:
-        if not self._error and (found := ERROR.search(text)):
-            self._error = f" after {found[0][:300]}"
         self._notes += 1
         if self._notes <= MAX_NOTES:
             self._report.write(f"     {self._label} | {text if self._notes < MAX_NOTES else '(more is left out)'}")

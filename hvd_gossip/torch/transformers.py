@@ -163,7 +163,7 @@ class GossipTrainer(Trainer):
             batches, tokens = super().get_batch_samples(epoch_iterator, num_batches, device)
         if tokens is None:
             return batches, None
-        return batches, self._tokens.count_step(torch.as_tensor(tokens), len(batches))
+        return batches, self._tokens.count_step(torch.as_tensor(tokens, device=device), len(batches))
 
     def training_step(self, model: Any, *arguments: Any, **options: Any) -> Any:
         self._run.follow(self._runner(), self.args, self.state)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import signal
@@ -20,6 +21,7 @@ __all__ = [
     "handle_pending",
     "handled_by_package",
     "handling",
+    "keeping_stop_handler",
     "relay_stop_requests",
     "shielding_children",
 ]
@@ -27,6 +29,8 @@ __all__ = [
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 """What schedulers send before they end or preempt a job, and Ctrl-C."""
 MAX_STEPS_PER_VOTE = 64
+SIGACTION_BYTES = 256
+"""More than any C library needs for a `struct sigaction`."""
 
 _replaced: list[tuple[Callable[..., None], dict[signal.Signals, Any]]] = []
 """Our handlers, each with those that it has replaced."""
@@ -89,6 +93,7 @@ class VoteSchedule:
 
     def restart(self, slowest: int) -> None:
         """Schedule the next vote from the milliseconds per step of the slowest process, or 0 if they are unknown."""
+        reclaim_stop_handler()
         self._steps = 0
         self._start = time.monotonic()
         self._interval = min(MAX_STEPS_PER_VOTE, 1000 // slowest) if slowest else 1
@@ -115,6 +120,27 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[..., None]) ->
 def handled_by_package() -> set[int | signal.Signals]:
     """Return the signals whose current handler was installed by `handling`."""
     return {number for handler, earlier in _replaced for number in earlier if signal.getsignal(number) is handler}
+
+
+@contextmanager
+def keeping_stop_handler() -> Iterator[None]:
+    """Restore the handler of SIGUSR1 afterwards, whoever has installed it. Any thread may do this.
+
+    When Triton compiles its first kernel, LLVM installs a handler that ignores this signal. Python does not notice.
+    """
+    sigaction = ctypes.CDLL(None).sigaction
+    earlier = ctypes.create_string_buffer(SIGACTION_BYTES)
+    sigaction(signal.SIGUSR1, None, earlier)
+    try:
+        yield
+    finally:
+        sigaction(signal.SIGUSR1, earlier, None)
+
+
+def reclaim_stop_handler() -> None:
+    """Install our handler of SIGUSR1 again, in case the script's own use of Triton, as by `torch.compile`, took it."""
+    if threading.current_thread() is threading.main_thread() and signal.SIGUSR1 in handled_by_package():
+        signal.signal(signal.SIGUSR1, signal.getsignal(signal.SIGUSR1))
 
 
 def relay_stop_requests() -> None:

@@ -86,7 +86,7 @@ def train(setup: Setup, graph: str) -> Iterator[Verdict]:
     status, first = run_command(setup, [*words, f"--run={run}"], stops=True)
     yield Verdict("a signal stops the run", status == EXIT_STATUS, find("(stopped by a signal [^,]*)", first))
     status, second = run_command(setup, [*words, f"--run={run}"])
-    done = find(r"(\d+ of \d+ epochs are already done.*)", second)
+    done = find(r"([12] of \d+ epochs are already done.*)", second)
     resumes = status == 0 and bool(done) and not FIRST_EPOCH.search(second)
     yield Verdict("the same command resumes it", resumes, f"{done or 'no checkpoint was loaded'}; status {status}")
     if hvd.size() > 1:

@@ -1,20 +1,21 @@
-"""Lets all ranks step with the same gradient, even if their scripts do different things before the step.
+"""Lets all ranks step with the same gradient, or tells all of them why they cannot.
 
-Ranks *meet* whenever they read a norm, clip, synchronize or step, and vote on what they hold. `decide` turns the tally
-into an action. A rank keeps meeting the others until `may_leave` finds that none of them is behind it. So a rank may
-synchronize, clip or discard a gradient when others do not, and a rank that has joined needs to know nothing of the
-script.
+Ranks *meet* at the end of the last declared backward pass, when a script needs the mean of gradients that are still
+local, and in the step. They vote on what they hold, and average if any of them has gradients of its own. A rank in the
+step keeps meeting the others until all have arrived there, so it needs no backward pass itself.
 
-A mean that is taken only to read a norm is *tentative*. If more gradients follow, it is undone without a trace.
+What a script does to the mean is its own business, provided that all ranks do the same. The vote compares the writes
+that PyTorch has counted. Values take a pass and a wait for a GPU, so they are compared only if there is a doubt.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from enum import Enum, auto
+import zlib
+from array import array
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,185 +27,20 @@ from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.compression.fingerprints import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.exchange import RankNetwork
-from hvd_gossip.mean_gradients.reducer import Receiver, Reducer
+from hvd_gossip.mean_gradients.reducer import Reducer
 from hvd_gossip.mean_gradients.rounds import Rounds
-from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
+from hvd_gossip.mean_gradients.stamps import ASSIGNED, Changes, Stamps, copy_gradients
+from hvd_gossip.mean_gradients.votes import Call, Flags, Mistake, Occasion, Step, Tally, find_mistake
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.timer import Blocked
-from hvd_gossip.utils.torch_internals import version_of
 
-__all__ = [
-    "Action",
-    "Agreement",
-    "Call",
-    "Clipping",
-    "Flags",
-    "Intent",
-    "Mistakes",
-    "Step",
-    "Tally",
-    "decide",
-    "may_leave",
-]
+__all__ = ["Agreement"]
 
-
-class Intent(Enum):
-    """Why a rank needs the mean."""
-
-    READ = auto()
-    CLIP = auto()
-    SYNCHRONIZE = auto()
-    STEP = auto()
-
-
-class Call(NamedTuple):
-    """The function that a script has called, and the loss scale of the gradients if that is known."""
-
-    name: str = "optimizer.synchronize"
-    intent: Intent = Intent.SYNCHRONIZE
-    scale: float | None = None
-
-
-class Clipping(NamedTuple):
-    """After how many backward passes a rank has last clipped, and whether it has clipped the mean."""
-
-    passes: int
-    is_mean: bool
-
-
-class Step(NamedTuple):
-    """What a rank brings to a step.
-
-    Attributes:
-        replica: a fingerprint of its parameters, or None if they are not compared.
-        options: a fingerprint of its learning rates and other hyperparameters.
-        has_scaler: whether a `GradScaler` has called the step.
-        overflow: whether that has found an overflow.
-        unscale: divides the gradients by the loss scale, if that has not been done.
-        clipping: what it has clipped without calling `synchronize`.
-        has_short_group: whether it has clipped its own gradients where other steps clip the mean.
-        has_replaced_mean: whether it has clipped several means, and then replaced the last one.
-    """
-
-    replica: int | None = None
-    options: int | None = None
-    has_scaler: bool = False
-    overflow: bool = False
-    unscale: Callable[[], object] = lambda: None
-    clipping: Clipping | None = None
-    has_short_group: bool = False
-    has_replaced_mean: bool = False
-
-
-class Flags(NamedTuple):
-    """What a rank says of itself.
-
-    Attributes:
-        reads: it only reads a norm, and may add more gradients.
-        is_before_step: it has not reached the step.
-        has_own: it has a gradient that is not averaged yet.
-        is_outdated: that has changed since copies of it were sent.
-        has_edited: its own gradient may have changed since its last backward pass.
-        has_asked: its script has called `synchronize` for the last mean.
-        holds_mean: it has the last mean, which the script may have edited.
-        asks_to_compare: it has done more to that mean than clip its norm, in a step that compares no means.
-        has_discarded: it has discarded the last mean.
-        has_waited: its script has not seen the last mean, which was taken for other ranks.
-        has_scaler: as in `Step`.
-        overflow: as in `Step`.
-        has_short_group: as in `Step`.
-        has_replaced_mean: as in `Step`.
-    """
-
-    reads: bool = False
-    is_before_step: bool = False
-    has_own: bool = False
-    is_outdated: bool = False
-    has_edited: bool = False
-    has_asked: bool = False
-    holds_mean: bool = False
-    asks_to_compare: bool = False
-    has_discarded: bool = False
-    has_waited: bool = False
-    has_scaler: bool = False
-    overflow: bool = False
-    has_short_group: bool = False
-    has_replaced_mean: bool = False
-
-
-class Tally(NamedTuple):
-    """The result of a vote, which is the same on all ranks.
-
-    Attributes:
-        anyone: the flags that at least one rank has set.
-        kinds: the bits of `Reducer.kinds` that at least one rank has set.
-        checksum: of all that was said.
-    """
-
-    anyone: Flags = Flags()
-    means_differ: bool = False
-    scales_differ: bool = False
-    replicas_differ: bool = False
-    options_differ: bool = False
-    clipping_differs: bool = False
-    kinds: Sequence[bool] = ()
-    checksum: int = 0
-
-
-class Mistakes(NamedTuple):
-    """What forbids a step. It is the same on all ranks.
-
-    Attributes:
-        edited: a parameter whose gradient was edited in a way that does not carry over to the mean.
-        uses_mean_as_own: whether the scripts treat a mean that they have not asked for as their own gradient.
-        uneven_clipping: the clipping of each rank, if only some of them have clipped the mean.
-        has_short_group: as in `Step`.
-    """
-
-    edited: Tensor | None
-    uses_mean_as_own: bool
-    uneven_clipping: list[Clipping | None]
-    has_short_group: bool
-
-
-class Action(Enum):
-    """What all ranks do after a vote."""
-
-    DROP = auto()
-    """Give up a mean that one rank has discarded. It may contain that rank's bad batch."""
-    UNSCALE = auto()
-    """Take no mean until the gradients are divided by their different loss scales."""
-    AVERAGE = auto()
-    COMPARE = auto()
-    """Vote again with fingerprints of the means, and do so in all later steps."""
-    AVERAGE_EDITS = auto()
-    """Average means that the scripts have edited differently."""
-    KEEP = auto()
-
-
-def decide(tally: Tally) -> Action:
-    """Return what all ranks do."""
-    if tally.anyone.has_discarded and tally.anyone.holds_mean:
-        return Action.DROP
-    if tally.scales_differ:
-        return Action.UNSCALE
-    if tally.anyone.has_own:
-        return Action.AVERAGE
-    if tally.anyone.asks_to_compare:
-        return Action.COMPARE
-    return Action.AVERAGE_EDITS if tally.means_differ else Action.KEEP
-
-
-def may_leave(tally: Tally, intent: Intent) -> bool:
-    """Return whether a rank goes on with its script after that action, or has to meet the others again."""
-    action = decide(tally)
-    if action in (Action.DROP, Action.COMPARE):
-        return False
-    if action is Action.UNSCALE:
-        return intent is not Intent.STEP
-    if intent is Intent.STEP:
-        return not tally.anyone.is_before_step
-    return intent is Intent.READ or not tally.anyone.reads
+STEP = Call("optimizer.step", Occasion.STEP)
+MIN_TOLERANCE = 1e-3
+"""Ranks with other hardware or thread counts may compute norms of the same mean that differ by this fraction."""
+ROUNDINGS = 2
+"""Equal edits may also differ by this multiple of the machine epsilon."""
 
 
 class Agreement:
@@ -213,260 +49,362 @@ class Agreement:
     Args:
         world: the ranks.
         parameters: whose gradients are averaged, by their positions in the optimizer.
-        network: carries them.
+        wholes: these parameters as the script knows them, which is not as shards.
+        network: carries the gradients.
         factor: of the mean, which is n for a sum and otherwise 1.
 
     Attributes:
+        ranks: the communicator of the votes.
         reducer: takes the means.
-        edits: checks what the script does to the gradients.
-        find_forbidden_edit: returns a parameter whose gradient was edited in a way that the method does not allow.
+        edits: watches this rank's own gradients. Only gossip has it, since it averages after the script's edits.
+        loss_scale: returns the factor by which the gradients have been divided since `edits` has sampled them.
+        clipped_apart: a parameter whose own gradients, as `edits` has found, each rank has clipped by hand.
+        count_meeting: is called after each meeting in which some rank had not reached the step.
+        mistake: the first one since the caller has last reset this attribute. It is the same on all ranks.
     """
 
-    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork, factor: int) -> None:
+    def __init__(
+        self,
+        world: World,
+        parameters: Mapping[int, Tensor],
+        wholes: Sequence[Tensor],
+        network: RankNetwork,
+        factor: int,
+    ) -> None:
         self._parameters = list(parameters.values())
+        self._wholes = wholes
         self._factor = factor
+        self._network = network
         # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
-        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
+        self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network, partial(Rounds, world, network))
-        self.edits = EditCheck(self.reducer.buckets, self._ranks)
-        self.find_forbidden_edit = self.edits.find_harmful_edit
-        self._edited: Tensor | None = None
-        self._has_edited_apart = False
-        self._traffic = network.traffic
-        self._holds_mean = False
-        self._has_asked = False
-        self._has_discarded = False
-        self._has_new_gradient = False
-        self._scales_differ = False
-        self._scales_differed = False
+        self.edits: EditCheck | None = None
+        self.loss_scale: Callable[[], float] = lambda: 1.0
+        self.clipped_apart: Tensor | None = None
+        self.count_meeting: Callable[[], None] = lambda: None
+        self.mistake: Mistake | None = None
         self._compares_always = False
-        # The version counters that the mean has after `clip_grad_norm_`, which writes each gradient once.
-        self._clipped_versions: list[int] | None = None
-        self._tentative: TentativeMean | None = None
-        # If a mean was taken while this rank waited for others, these are its gradients before that.
-        self._set_aside: list[Tensor | None] | None = None
+        self._assigns_own = True
+        self._forget_mean()
 
-    def begin_pass(self, passes_per_step: int) -> Receiver:
-        """Return the function that takes the gradients of a backward pass."""
-        self._has_new_gradient = True
-        return self.reducer.begin_pass(passes_per_step)
+    def _forget_mean(self) -> None:
+        # A rank has at most one of these: the mean that its script has seen, and one that it keeps for other ranks.
+        self._mean: Stamps | None = None
+        self._unseen: list[Tensor | None] | None = None
+        # What has become of the mean since the last meeting.
+        self._has_touched = False
+        self._has_discarded = False
+        self._has_run_pass = False
+        self._adds_to_mean = False
+
+    # What the script does between two meetings
+
+    def _look(self) -> Changes:
+        """Return the script's changes of the mean, and notice `model.zero_grad()`, which tells no optimizer."""
+        changes = self._mean.compare() if self._mean else Changes()
+        if changes.are_gone:
+            self.discard()
+            return Changes()
+        return changes
+
+    @property
+    def has_mean(self) -> bool:
+        """Whether the gradients are still the mean that the script was given, perhaps edited."""
+        return ASSIGNED not in self._look().writes and self._mean is not None
+
+    @property
+    def keeps_mean(self) -> bool:
+        """Whether any tensor of that mean is left."""
+        self._look()
+        return self._mean is not None
+
+    @property
+    def adds_to_mean(self) -> bool:
+        """Whether a backward pass has added to the unchanged mean."""
+        return self._adds_to_mean
+
+    def ignoring_writes(self) -> AbstractContextManager[None]:
+        """Return a context whose changes of the mean do not count as the script's."""
+        return self._mean.ignoring_writes() if self._mean else nullcontext()
 
     def discard(self) -> None:
         """Note that the script resets the gradients."""
         self.reducer.forget_gradients()
-        self.edits.forget()
-        if self._holds_mean:
+        if self.edits:
+            self.edits.forget()
+        if self._mean or self._adds_to_mean:
+            self._has_touched = True
             self._has_discarded = True
-            self._give_up_mean()
+        self._mean = None
+        self._unseen = None
+        self._has_run_pass = False
+        self._adds_to_mean = False
+
+    def begin_pass(self) -> bool:
+        """Note the first gradient of a pass. Return whether it follows a mean that the script has edited or reset."""
+        had_mean = self._mean is not None
+        self._leave_mean(own_writes=1)
+        self._has_run_pass = True
+        if not self._adds_to_mean:
+            self.reducer.undo_errors()
+        return had_mean and self._has_touched
+
+    def _leave_mean(self, own_writes: int) -> None:
+        """Note that this rank adds to the mean, and has already made so many writes for that."""
+        writes = self._look().writes
+        if self._mean:
+            self._has_touched = sum(map(abs, writes)) > own_writes
+            self._adds_to_mean = not self._has_touched
+        self._mean = None
+        self._unseen = None
 
     @property
-    def has_to_take_back(self) -> bool:
-        """Whether `take_back` has to be called before a backward pass adds to the gradients."""
-        return self._tentative is not None or (self._holds_mean and self._factor != 1 and not self._has_asked)
+    def holds_sum(self) -> bool:
+        """Whether `take_back` has to be called before anything is added to the gradients."""
+        return self._factor != 1 and (self._mean is not None or self._unseen is not None)
 
     @torch.no_grad()
-    def take_back(self) -> bool:
-        """Turn a mean that the script has not asked for into this rank's part of the next one.
+    def take_back(self) -> None:
+        """Turn a sum over the ranks into this rank's equal share of the next one."""
+        if not self.holds_sum:
+            return
+        gradients = self._unseen or [whole.grad for whole in self._wholes]
+        self._leave_mean(own_writes=0)
+        for gradient in gradients:
+            if gradient is not None:
+                gradient.div_(self._factor)
 
-        Return whether the rank has its own gradients again. Otherwise it has an equal share of the edited mean.
-        """
-        if not self.has_to_take_back:
-            return False
-        self.reducer.forget_writes()
-        tentative = self._tentative
-        self._tentative = None
-        self._holds_mean = False
-        if tentative and tentative.undo():
-            return True
-        self.edits.forget()
-        for parameter in self._parameters if self._factor != 1 else ():
-            if parameter.grad is not None:
-                parameter.grad.div_(self._factor)
-        return False
+    # Ranks without data
 
-    def synchronize(self, call: Call) -> bool:
-        """Replace the gradients by their mean. Return False instead if their loss scales differ between ranks."""
-        tally = self._meet(call, Step())
-        while not may_leave(tally, call.intent):
-            tally = self._meet(call, Step())
-        self._set_aside = None
-        self._has_asked = call.intent is Intent.SYNCHRONIZE
-        if call.intent is Intent.CLIP and not self._compares_means:
-            self._clipped_versions = [version + 1 for version in self._read_versions()]
-        return not tally.scales_differ
+    def hide_mean(self) -> bool:
+        """Keep the mean only for the sake of other ranks from now on. Return whether the gradients are that mean."""
+        self._look()
+        if self._mean:
+            self._unseen = [whole.grad for whole in self._wholes]
+            self._mean = None
+        return self._unseen is not None and all(w.grad is g for w, g in zip(self._wholes, self._unseen, strict=True))
 
-    def step(self, step: Step, scale: float) -> tuple[Tally, Mistakes]:
-        """Give all ranks the same unscaled gradients. Return the last tally, and the mistakes since the last step."""
-        call = Call("optimizer.step", Intent.STEP, scale)
-        tally = self._meet(call, step)
-        while not may_leave(tally, call.intent):
-            if decide(tally) is Action.UNSCALE:
-                step.unscale()
-                call = call._replace(scale=1.0)
-            tally = self._meet(call, step)
-        mistakes = Mistakes(
-            edited=self._edited,
-            uses_mean_as_own=self._has_edited_apart or tally.anyone.has_replaced_mean,
-            uneven_clipping=self._ranks.allgather(step.clipping) if tally.clipping_differs else [],
-            has_short_group=tally.anyone.has_short_group,
-        )
-        self._edited = None
-        self._has_edited_apart = False
-        self.edits.end_step()
+    def show_hidden_mean(self) -> None:
+        """Put that mean in place of the gradients, which the caller has set aside."""
+        self._unseen = self._unseen or [None] * len(self._wholes)
+        for whole, gradient in zip(self._wholes, self._unseen, strict=True):
+            whole.grad = gradient
+
+    def return_to_script(self) -> None:
+        """Note that this rank's script goes on, so that a mean that it has not seen counts as its own gradient."""
+        if self._unseen is not None:
+            self.take_back()
+            self._unseen = None
+
+    # Meetings
+
+    def synchronize(self, call: Call, may_be_assigned: bool = False) -> None:
+        """Replace the gradients by their mean. `may_be_assigned` says that they may have changed without a trace."""
+        self._meet(call, Step(), may_be_assigned)
+
+    def step(self, step: Step) -> Tally:
+        """Give all ranks the same unscaled gradients, and return the last tally."""
+        tally = self._meet(STEP, step)
+        while tally.anyone.is_before_step and not find_mistake(tally.anyone):
+            tally = self._meet(STEP, step)
         step.unscale()
-        if tally.anyone.overflow:
+        anyone = tally.anyone
+        if anyone.overflow or tally.scales_differ:
             self.reducer.drop_errors()
-        self._holds_mean = False
-        self._has_asked = False
-        self._set_aside = None
-        self._scales_differed = self._scales_differ
-        self._scales_differ = False
-        return tally, mistakes
+        elif self._is_in_doubt(tally) and not self.mistake:
+            # A rank without a scaler has been given scaled gradients, and cannot unscale them.
+            has_a_say = self._unseen is None and (step.has_scaler or not anyone.has_scaler)
+            with self._exchanging():
+                self._reconcile(tally, has_a_say)
+        if any(tally.kinds):
+            self.reducer.keep_errors()
+        else:
+            self.reducer.undo_errors()
+        if self.edits:
+            self.edits.end_step()
+        self._forget_mean()
+        return tally
 
-    def _meet(self, call: Call, step: Step) -> Tally:
-        with profile_range("exchange"), self._traffic.timed(), Blocked():
-            vote = self._vote(call, step)
-            begin = time.perf_counter()
+    def _is_in_doubt(self, tally: Tally) -> bool:
+        """Return whether the ranks may have different gradients after the last meeting of a step."""
+        anyone = tally.anyone
+        if anyone.has_scaler and anyone.lacks_scaler:
+            return True
+        if anyone.has_own:
+            return False
+        is_due = anyone.holds_mean and (anyone.compares or self._compares_always)
+        return is_due or tally.writes_differ or anyone.has_assigned or anyone.is_waiting
+
+    @contextmanager
+    def _exchanging(self) -> Iterator[None]:
+        with profile_range("exchange"), self._network.traffic.timed(), Blocked():
+            yield
+
+    def _meet(self, call: Call, step: Step, may_be_assigned: bool = False) -> Tally:
+        with self._exchanging():
+            vote = self._vote(call, step, may_be_assigned)
             self.reducer.rounds.rest()
-            self._ranks.wait(vote.is_done, f"average its gradients ({call.name})")
-            self._traffic.waited += time.perf_counter() - begin
+            self._wait(vote, call)
             tally = Tally(Flags(**vote.flags()), **vote.differences(), kinds=vote.bits(), checksum=vote.checksum())
-            self._act(tally, is_waiting=not may_leave(tally, call.intent))
+            self._act(tally, call)
             self.reducer.forget_writes()
         return tally
 
-    def _vote(self, call: Call, step: Step) -> Header:
+    def _wait(self, vote: Header, call: Call) -> None:
+        traffic = self._network.traffic
+        traffic.count_allreduce(torch.from_numpy(vote.message), self.ranks.size)
+        begin = time.perf_counter()
+        self.ranks.wait(vote.is_done, f"average its gradients ({call.name})")
+        traffic.waited += time.perf_counter() - begin
+
+    def _vote(self, call: Call, step: Step, may_be_assigned: bool) -> Header:
+        writes = self._look().writes
         kinds = self.reducer.kinds()
-        if not any(kinds):
-            # `model.zero_grad()` does not tell the optimizer.
+        if not any(kinds) and not self._mean and self._unseen is None:
             self.discard()
-        is_new = self._has_new_gradient or not self._holds_mean
-        has_own = self.reducer.rounds.is_open or (is_new and any(kinds))
+        holds_mean = self._mean is not None
+        is_new = any(kinds) and not holds_mean and self._unseen is None
+        has_replaced = is_new and self._has_discarded and not self._has_run_pass
+        has_own = self.reducer.rounds.has_own_part or (is_new and not has_replaced)
+        if not (has_own or holds_mean) and self.reducer.rounds.may_launch:
+            self.reducer.open()
         is_outdated = has_own and not self.reducer.start(kinds)
-        if has_own:
+        if has_own and self.edits:
             self.edits.look(self.reducer.changed)
-        holds_mean = self._holds_mean and not has_own
+        is_step = call.occasion is Occasion.STEP
         flags = Flags(
-            reads=call.intent is Intent.READ,
-            is_before_step=call.intent is not Intent.STEP,
+            is_before_step=not is_step,
+            ends_pass=call.occasion is Occasion.PASS,
             has_own=has_own,
             is_outdated=is_outdated,
-            has_edited=self.edits.has_seen_edit,
-            has_asked=self._has_asked,
+            has_edited=self.edits is not None and self.edits.has_seen_edit,
             holds_mean=holds_mean,
-            asks_to_compare=holds_mean and not (self._compares_means or self._has_only_clipped()),
+            adds_to_mean=self._adds_to_mean,
+            has_touched=self._has_touched or any(writes),
             has_discarded=self._has_discarded,
-            has_waited=self._set_aside is not None,
+            has_assigned=has_replaced or ASSIGNED in writes or (holds_mean and may_be_assigned),
+            is_waiting=self._unseen is not None,
+            compares=step.compares,
             has_scaler=step.has_scaler,
+            lacks_scaler=is_step and not step.has_scaler,
             overflow=step.overflow,
             has_short_group=step.has_short_group,
             has_replaced_mean=step.has_replaced_mean,
         )
         numbers = {
-            "means_differ": self._fingerprint() if holds_mean and self._compares_means else None,
-            "scales_differ": None if call.scale is None else digest(call.scale),
+            "writes_differ": zlib.crc32(array("q", writes)) if holds_mean else None,
+            "scales_differ": None if step.scale is None else digest(step.scale),
             "replicas_differ": step.replica,
             "options_differ": step.options,
             "clipping_differs": step.clipping.is_mean if step.clipping else None,
         }
-        self._has_discarded = False
-        self._clipped_versions = None
-        vote = Header(self._ranks, flags._asdict(), numbers, kinds)
-        self._traffic.count_allreduce(torch.from_numpy(vote.message), self._ranks.size)
-        return vote
+        return Header(self.ranks, flags._asdict(), numbers, kinds)
 
-    @property
-    def _compares_means(self) -> bool:
-        """Whether all ranks send fingerprints of the means that they hold. These cost a pass and a wait for a GPU."""
-        return self._compares_always or self.edits.is_checked_step
+    def _act(self, tally: Tally, call: Call) -> None:
+        anyone = tally.anyone
+        self.mistake = find_mistake(anyone) or self.mistake
+        if anyone.is_before_step:
+            self.count_meeting()
+        is_waiting = anyone.is_before_step and self._is_waiting(call)
+        if self._unseen is not None and (anyone.has_discarded or (anyone.has_touched and anyone.has_own)):
+            self._drop_gradients()
+        if anyone.has_own:
+            self._average(tally)
+        elif not anyone.is_before_step:
+            return
+        elif anyone.has_assigned:
+            self._reconcile(tally, has_a_say=not is_waiting)
+        elif self._mean:
+            # The edits so far have yet to be compared.
+            return
+        self._forget_mean()
+        if is_waiting:
+            self._unseen = [whole.grad for whole in self._wholes]
+        elif anyone.is_before_step:
+            self._mean = Stamps(self._wholes)
 
-    def _has_only_clipped(self) -> bool:
-        return self._clipped_versions == self._read_versions()
+    def _is_waiting(self, call: Call) -> bool:
+        """Return whether this rank adds nothing to a mean that its script will not see before the update."""
+        if call.occasion is not Occasion.STEP:
+            return call.occasion is Occasion.IDLE
+        if self._mean or self._unseen is not None:
+            return self._unseen is not None
+        return not any(p.grad is not None and p.grad.detach().to_dense().any() for p in self._parameters)
 
-    def _read_versions(self) -> list[int]:
-        return [version_of(gradient) for parameter in self._parameters if (gradient := parameter.grad) is not None]
+    def _drop_gradients(self) -> None:
+        self._unseen = [None] * len(self._wholes)
+        self.show_hidden_mean()
+        self.reducer.undo_errors()
 
-    def _fingerprint(self) -> int:
-        return digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
-
-    def _act(self, tally: Tally, is_waiting: bool) -> None:
-        match decide(tally):
-            case Action.DROP:
-                self._drop_mean()
-            case Action.UNSCALE:
-                self._prepare_unscaling()
-            case Action.AVERAGE:
-                self._average(tally, is_waiting)
-            case Action.COMPARE:
-                self._compares_always = True
-            case Action.AVERAGE_EDITS:
-                self._compares_always = True
-                self._average_edits(tally, is_waiting)
-            case Action.KEEP:
-                self._tentative = None
-        if self._tentative is None:
-            # Only a tentative mean may give the gradients back that the backward pass has left.
+    def _average(self, tally: Tally) -> None:
+        self.take_back()
+        if self._has_discarded and not self._has_run_pass:
+            self.reducer.undo_errors()
+        if self.edits and tally.anyone.has_edited:
+            self.clipped_apart = self.edits.find_own_clipping(self.loss_scale())
+        self.reducer.complete(tally.anyone.is_outdated)
+        self.reducer.commit(tally.kinds, tally.checksum, self.ranks, self._factor, may_undo=tally.anyone.is_before_step)
+        if self.edits:
             self.edits.forget()
 
-    def _give_up_mean(self) -> bool:
-        """Let the state forget the mean, and return whether the rank has its own gradients again."""
-        if self._tentative is None:
-            self.reducer.drop_errors()
-        is_restored = self.take_back()
-        self._holds_mean = False
-        return is_restored
+    # Gradients that may differ
 
-    def _drop_mean(self) -> None:
-        if self._holds_mean and not self._give_up_mean() and not self._has_new_gradient:
-            for index, parameter in enumerate(self._parameters):
-                parameter.grad = self._set_aside[index] if self._set_aside else None
-        self._set_aside = None
+    def _reconcile(self, tally: Tally, has_a_say: bool) -> None:
+        """Compare the gradients, and make them equal. Ranks without a say take those of the others."""
+        fingerprint = digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
+        numbers = {"all": fingerprint, "with a say": fingerprint if has_a_say else None}
+        vote = Header(self.ranks, {}, numbers, [has_a_say and kind for kind in self.reducer.kinds()])
+        self._wait(vote, STEP)
+        count = self._count(has_a_say) if vote.differs("all") else self.ranks.size
+        are_replaced = tally.anyone.has_assigned and not tally.anyone.holds_mean
+        # Gradients that are made from the mean are equal. One rank alone cannot tell, and goes by the last time.
+        if are_replaced and count > 1:
+            self._assigns_own = vote.differs("with a say")
+        if are_replaced and self._assigns_own:
+            if not has_a_say:
+                self._drop_gradients()
+            self._average(tally._replace(kinds=vote.bits()))
+        elif vote.differs("with a say"):
+            self._average_edits(vote.bits(), has_a_say, count)
+        elif vote.differs("all"):
+            self._average_again(vote.bits(), has_a_say, count)
 
-    def _prepare_unscaling(self) -> None:
-        self.take_back()
-        if not (self._scales_differ or self._scales_differed):
-            # From now on, the gradients are unscaled before they are averaged.
-            self.reducer.drop_errors()
-        self._scales_differ = True
+    def _count(self, is_counted: bool) -> int:
+        (count,) = self.ranks.allreduce_sum([is_counted], "average its gradients (optimizer.step)")
+        return int(count)
 
-    def _average(self, tally: Tally, is_waiting: bool) -> None:
-        self.take_back()
-        self._edited = self.find_forbidden_edit() if tally.anyone.has_edited else None
-        self._set_aside_if(is_waiting)
-        self.reducer.complete(tally.anyone.is_outdated)
-        if tally.anyone.reads:
-            self._tentative = TentativeMean(self.reducer)
-        self.reducer.commit(tally.kinds, tally.checksum, self._ranks, self._factor)
-        if self._tentative:
-            self._tentative.watch()
-        self._holds_mean = True
-        self._has_new_gradient = False
+    def _average_again(self, kinds: Sequence[bool], has_a_say: bool, count: int) -> None:
+        if 0 < count < self.ranks.size:
+            for parameter in self._parameters:
+                if parameter.grad is not None:
+                    parameter.grad = parameter.grad * (self.ranks.size / count) if has_a_say else None
+        self.reducer.average_again(kinds if count else self.reducer.kinds())
 
-    def _average_edits(self, tally: Tally, is_waiting: bool) -> None:
-        self._tentative = None
-        if tally.anyone.has_waited:
-            self._follow_edits()
-        elif not tally.anyone.has_asked and self.edits.find_unequal_mean() is not None:
-            self._has_edited_apart = True
-        self._set_aside_if(is_waiting)
-        self.reducer.average_again(tally.kinds)
-        self._holds_mean = True
-        self._has_new_gradient = False
+    def _average_edits(self, kinds: Sequence[bool], has_a_say: bool, count: int) -> None:
+        """Average means that differ. That is a mistake unless they differ only by rounding, or by assigned tensors."""
+        self._compares_always = True
+        writes = self._mean.compare().writes if self._mean else [0] * len(self._parameters)
+        before = copy_gradients(self._parameters)
+        self._average_again(kinds, has_a_say, count)
+        # Assigned gradients would have to be added up for a sum.
+        checked = [index for index, change in enumerate(writes) if change != ASSIGNED or self._factor != 1]
+        differs = has_a_say and not all(self._is_close(before[i], self._parameters[i].grad) for i in checked)
+        if self._count(differs):
+            self.mistake = self.mistake or Mistake.UNEVEN_EDIT
 
-    def _set_aside_if(self, is_waiting: bool) -> None:
-        if is_waiting and self._set_aside is None:
-            self._set_aside = copy_gradients(self._parameters)
-
-    def _follow_edits(self) -> None:
-        """Let the next mean be that of the ranks which have seen the last one, and have for example clipped it."""
-        has_seen = self._set_aside is None
-        (count,) = self._ranks.allreduce_sum([has_seen], "average its gradients (optimizer.step)")
-        for parameter in self._parameters:
-            if parameter.grad is not None and count:
-                parameter.grad = parameter.grad * (self._ranks.size / count) if has_seen else None
+    def _is_close(self, own: Tensor | None, mean: Tensor | None) -> bool:
+        if mean is None:
+            return True
+        mean = mean.detach().to_dense()
+        sent = torch.bfloat16 if self._network.packed_depth is not None else self._network.dtype
+        epsilon = max(torch.finfo(dtype).eps for dtype in (mean.dtype, sent) if dtype)
+        wide = torch.promote_types(mean.dtype, torch.float32)
+        difference = mean.to(wide) if own is None else mean.to(wide) - own.to_dense()
+        # A NaN spoils the mean of all ranks alike.
+        return not difference.norm() > max(MIN_TOLERANCE, ROUNDINGS * epsilon) * mean.to(wide).norm()
 
     def close(self) -> None:
         """End a round that is open, and free the communicators, on all ranks together."""
         self.take_back()
         self.reducer.rounds.close()
-        retire(self._ranks.comm)
+        retire(self.ranks.comm)

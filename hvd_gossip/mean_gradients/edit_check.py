@@ -1,13 +1,10 @@
-"""Tells harmless edits of `.grad` from those that would give another result if they were made to the mean.
+"""Finds out whether replicas that step with their own gradients have each clipped these by hand.
 
-After its last backward pass, a script may multiply the entries of a gradient by factors, or scale it and add a term, if
-all ranks do the same. Keeping the gradients to check this would take a copy of the model. So a rank keeps a small
-sample of each, at positions that change from step to step, and the ranks compare samples only if one has seen an edit.
-Clipping by value may touch only a few entries, so a gradient that was edited lately also has its *peak* sampled, which
-is its entry of the largest magnitude.
-
-Replicas that step with their own gradients are held to the same factor. They may also add terms, such as a penalty,
-which differ between them as their parameters do.
+After its last backward pass, a script may multiply or mask a gradient if all ranks do the same. It may also add terms,
+such as a penalty, which differ between replicas as their parameters do. Keeping the gradients to check this would take
+a copy of the model. So a rank keeps a small sample of each, at positions that change from step to step, and the ranks
+compare samples only if one has seen an edit. Clipping by value may touch only a few entries, so a gradient that was
+edited lately also has its *peak* sampled, which is its entry of the largest magnitude.
 """
 
 from __future__ import annotations
@@ -38,8 +35,6 @@ ALERT_STEPS = 64
 """Peaks are sampled for this many steps after an edit."""
 ROUNDINGS = 4
 """A harmless edit may be off by this multiple of the machine epsilon."""
-NORM_TOLERANCE = 1e-3
-"""Ranks with other hardware or thread counts may compute norms of the same mean that differ by this fraction."""
 FACTOR_TOLERANCE = 0.02
 """The factors of replicas may be off by this fraction, since each call that clips rounds the gradients again."""
 ADDITION_MARGIN = 4
@@ -108,7 +103,6 @@ class EditCheck:
         """Stop watching the gradients."""
         self.has_seen_edit = False
         self._before: Sample | None = None
-        self._mean: Sample | None = None
         self._versions: set[tuple[int, int, int]] = set()
         self._samples_again = False
 
@@ -151,49 +145,6 @@ class EditCheck:
             self._edited = edited if self._steps == 0 else self._edited | edited
             self._alert_until = self._steps + ALERT_STEPS
 
-    def find_harmful_edit(self) -> Tensor | None:
-        """Return a parameter whose edit does not carry over to the mean. All ranks call this, and agree."""
-        old, new = self._read_edit()
-        lowest, highest = factor_bounds(old, new, self._tolerances * abs(new) + self._tiny)
-        removed = np.where(new == 0, np.nan_to_num(abs(old), nan=np.inf), 0)
-        values = np.where(np.isfinite(new), new, 0)
-        # The peaks lie at other positions on each rank, so they count only for the factor.
-        signed = np.hstack([values[:, :LENGTH], -values[:, :LENGTH]])
-        if not new.any():
-            signed[:] = -np.inf
-        maxima = self._maxima(np.column_stack([lowest, -highest, removed[:, :LENGTH], signed]))
-        lowest, negated_highest, removed, tops, negated_bottoms = np.hsplit(maxima, np.cumsum([1, 1, LENGTH, LENGTH]))
-        smallest_factor = np.maximum(np.maximum(lowest, negated_highest), 0)
-        with np.errstate(all="ignore"):
-            # A small entry may become zero through the factor alone.
-            is_masked = removed * smallest_factor > self._tiny
-        is_kept = np.maximum(tops, negated_bottoms) > 0
-        # Equal gradients are their own mean. The script, or a second optimizer, may have averaged them already.
-        differs = (tops > -negated_bottoms).any(1, keepdims=True)
-        is_wrong = differs & ((lowest > -negated_highest) | (is_masked & is_kept))
-        if is_wrong.any():
-            is_wrong &= ~self._are_affine(old[:, :LENGTH], new[:, :LENGTH])
-        return self._first_of(is_wrong)
-
-    @np.errstate(all="ignore")
-    def _are_affine(self, old: np.ndarray, new: np.ndarray) -> np.ndarray:
-        """Return for each row whether all ranks have added the same term, or have used the same factor per entry."""
-        errors = self._tolerances * abs(new) + self._tiny
-        own_lowest, own_highest = factor_bounds(old, new, errors)
-        # A rank without gradients has no say, and neither has an entry that has overflowed.
-        is_known = np.isfinite(old) & np.isfinite(new) & new.any()
-        ratios = np.where(old == 0, np.where(new == 0, np.nan, np.inf), new / old)
-        margins = np.where(old == 0, 0, errors / abs(old))
-        varies = np.broadcast_to((own_lowest > own_highest)[:, None], old.shape)
-        parts = np.stack([ratios - margins, -ratios - margins, old, -old, new, -new, varies, old != new])
-        maxima = self._maxima(np.where(is_known & ~np.isnan(parts), parts, -np.inf))
-        lowest, negated_highest, *extremes, varies, has_changed = maxima
-        has_common_factors = ((lowest <= -negated_highest) & (lowest < np.inf)).all(1, keepdims=True)
-        lowest, highest = slope_bounds(np.stack(extremes[:2]), np.stack(extremes[2:]), self._tolerances)
-        only_adds = (lowest <= 1) & (highest >= 1) & (has_changed > 0).any(1, keepdims=True)
-        # If each rank has one factor, that is all there is to explain.
-        return only_adds | ((varies > 0).any(1, keepdims=True) & (has_common_factors | (lowest <= highest)))
-
     def find_own_clipping(self, loss_scale: float) -> Tensor | None:
         """Return a parameter whose gradient no common factor, mask and added term explain, on all ranks together.
 
@@ -227,23 +178,6 @@ class EditCheck:
         old[after.sparse] = 0
         new[self._before.sparse] = 0
         return old, new
-
-    def find_unequal_mean(self) -> Tensor | None:
-        """Return a parameter whose gradient differs by more than rounding. All ranks call this, and agree."""
-        own = np.nan_to_num(self._read(self._take({})), posinf=0, neginf=0)
-        highest, negated_lowest = self._maxima(np.stack([own, -own]))
-        tolerances = np.maximum(self._tolerances, NORM_TOLERANCE) * np.maximum(highest, negated_lowest)
-        return self._first_of(highest + negated_lowest > tolerances + self._tiny)
-
-    def watch_mean(self) -> None:
-        """Sample a mean that has just been written."""
-        self._mean = self._take({})
-
-    def has_replaced_mean(self) -> bool:
-        """Return whether signs have changed since `watch_mean`, which clipping, scaling and masking never do."""
-        if self._mean is None:
-            return False
-        return bool((np.sign(self._read(self._mean)) * np.sign(self._read(self._take({}))) < 0).any())
 
     def _maxima(self, values: np.ndarray) -> np.ndarray:
         values = np.ascontiguousarray(values)
@@ -325,24 +259,6 @@ def strides_for(longest: np.ndarray, step: int) -> np.ndarray:
 
 def is_same(first: Sample, second: Sample) -> bool:
     return first.indices == second.indices and all(map(torch.equal, first.vectors, second.vectors))
-
-
-def slope_bounds(old: np.ndarray, new: np.ndarray, tolerances: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the bounds of the factor by which an edit has changed the distances between the ranks' rows.
-
-    An added term leaves these distances alone. Each argument has the maxima over ranks, and the negated minima.
-    """
-    old_errors, new_errors = (2 * tolerances * extremes.max(0) for extremes in (old, new))
-    old_range, new_range = old.sum(0), new.sum(0)
-    lowest = (new_range - new_errors) / (old_range + old_errors)
-    highest = (new_range + new_errors) / np.maximum(old_range - old_errors, 0)
-    # An entry that is the same on all ranks is its own mean.
-    differs = new_range > 0
-    lower = np.fmax.reduce(lowest, axis=1, where=differs, initial=-np.inf, keepdims=True)
-    upper = np.fmin.reduce(highest, axis=1, where=differs, initial=np.inf, keepdims=True)
-    # Any edit of a single entry has some slope, so there only 1 counts.
-    is_single = differs.sum(1, keepdims=True) < 2
-    return np.where(is_single, np.maximum(lower, 1), lower), np.where(is_single, np.minimum(upper, 1), upper)
 
 
 @np.errstate(all="ignore")

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -260,11 +259,6 @@ class BucketMean(StagedMean):
         self.sizes = self.sizes.to(device)
         sizes = self.sizes[first_block * BLOCK : (first_block + blocks) * BLOCK]
         return find_errors(self.errors, key, sizes), sizes
-
-    def remember(self) -> Callable[[], None]:
-        """Return a function that undoes the next `take`, which changes the sizes in place and replaces the errors."""
-        sizes = None if self.sizes is None else self.sizes.clone()
-        return partial(vars(self).update, sizes=sizes, errors=self.errors, _is_loaded=self._is_loaded)
 
     def state_dict(self) -> dict[str, Any]:
         return {"sizes": self.sizes, "errors": self.errors}

@@ -65,7 +65,7 @@ class HorovodRounds:
     def next_bucket(self) -> Bucket | None:
         return self._unsent[0][0] if self._unsent else None
 
-    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None) -> None:
+    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None, is_in_hook: bool) -> None:
         self._opening = self._horovod.start_flags([True], "opening", self._device)
         self._unsent = deque(buckets)
         self._transfers = []

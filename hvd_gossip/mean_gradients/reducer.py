@@ -1,8 +1,8 @@
 """The mean of the gradients, which is taken during the backward pass as far as the script allows.
 
-The backward pass never waits, and never changes `.grad`: it sends copies, in the hope that they are final. The step
-checks that they were. If any rank has changed its gradients since, all ranks discard the mean and take it again. So
-overlap changes no result, whatever the script does between two steps.
+The hooks of a pass never wait, and never change `.grad`: they send copies, in the hope that these are final. If any
+rank has changed its gradients by the time the mean is needed, all ranks discard it and take it again. So overlap
+changes no result.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Bucket, Buckets, Destination, scale_for
 from hvd_gossip.mean_gradients.edits import WatchedGradients, is_checked
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
+from hvd_gossip.mean_gradients.stamps import Stamps
 from hvd_gossip.utils import accelerator
 
 __all__ = ["Receiver", "Reducer"]
@@ -50,7 +51,7 @@ class Sender(Protocol):
     def has_begun(self) -> bool: ...
     @property
     def next_bucket(self) -> Bucket | None: ...
-    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None) -> None: ...
+    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None, is_in_hook: bool) -> None: ...
     def send_next(self) -> None: ...
     def send_rest(self) -> None: ...
     def finish(self) -> None: ...
@@ -109,6 +110,8 @@ class Reducer[SenderT: Sender]:
         self._prepared: tuple[list[bool], Destination] | None = None
         self.changed: list[int] = []
         self._watched = WatchedGradients(self.buckets.parameters)
+        self._stamps: list[Stamps] = []
+        self._has_stamps = False
         self._is_outdated = False
         self._round_count = 0
         # The first step may still find that a loaded state continues with another method.
@@ -122,11 +125,12 @@ class Reducer[SenderT: Sender]:
     def _create_means(self) -> None:
         self._means = [BucketMean(self._network) for _ in self.buckets.all]
         self._order = list(range(len(self._means)))
+        self._earlier_errors: list[dict[str, Tensor]] | None = None
 
-    def begin_pass(self, passes_per_step: int) -> Receiver:
+    def begin_pass(self, passes_per_step: int, may_overlap: bool = True) -> Receiver:
         """Return the function that takes the gradients of a backward pass."""
         self._passes_per_step = passes_per_step
-        self._overlaps = self._may_overlap()
+        self._overlaps = may_overlap and self._may_overlap()
         return self.add_gradient
 
     def add_gradient(self, key: int) -> None:
@@ -162,7 +166,10 @@ class Reducer[SenderT: Sender]:
         return self._gains_by_overlap and not self._paused_rounds and self.loaded is None and self.rounds.can_overlap
 
     def _send_complete_buckets(self, parameter: Tensor) -> None:
-        self._open()
+        self._open(is_in_hook=True)
+        if not self.rounds.can_overlap:
+            self._overlaps = False
+            return
         if len(self._complete) == len(self._indices) and parameter.is_cpu and parameter.numel() > MAX_BUCKET_LENGTH:
             # No computation is left to overlap with, and the step can send a large embedding without a copy or a check.
             return
@@ -175,6 +182,8 @@ class Reducer[SenderT: Sender]:
             members += bucket.members
         self.buckets.end_gathering()
         self._watched.add(members)
+        if self._has_stamps and members:
+            self._stamps.append(Stamps([self.buckets.parameters[member] for member in members]))
 
     @property
     def has_fingerprints(self) -> bool:
@@ -186,19 +195,29 @@ class Reducer[SenderT: Sender]:
         """Choose between two rounds whether the gradients are checked for edits after their backward pass."""
         self._watched.compares = is_enabled
 
+    def check_only_versions(self) -> None:
+        """Read no values to find edits, because the script cannot run between a pass and its mean."""
+        self.check_edits(False)
+        self._has_stamps = True
+
+    def _has_new_versions(self) -> bool:
+        """Return whether a callback of the pass, or the script after a failed pass, has written a sent gradient."""
+        return any(stamps.have_changed for stamps in self._stamps)
+
     def forget_gradients(self) -> None:
         """Note that the gradients so far are not final, which is no mistake of the script."""
         self._is_outdated |= self.rounds.has_begun
         self._watched.clear()
+        self._stamps = []
 
-    def _open(self, uses_sizes: bool = True) -> None:
+    def _open(self, uses_sizes: bool = True, is_in_hook: bool = False) -> None:
         if self.rounds.is_open:
             return
         if self.loaded is not None:
             self._load(self.loaded)
             self.loaded = None
         buckets = [(self.buckets.all[number], self._means[number]) for number in self._order]
-        self.rounds.open(buckets, self._tag if uses_sizes else None)
+        self.rounds.open(buckets, self._tag if uses_sizes else None, is_in_hook)
 
     def start(self, kinds: list[bool] | None = None) -> bool:
         """Send the rest of the gradients. Return whether those that were sent earlier are still the same.
@@ -210,7 +229,7 @@ class Reducer[SenderT: Sender]:
         if kinds is not None:
             self._prepare_writes(kinds)
         self.changed = [] if self._is_outdated else self._watched.find_changed()
-        is_outdated = self._is_outdated or (bool(self.changed) and self.rounds.has_begun)
+        is_outdated = self._is_outdated or (self.rounds.has_begun and (bool(self.changed) or self._has_new_versions()))
         # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
         self.forget_gradients()
         return not is_outdated
@@ -246,7 +265,14 @@ class Reducer[SenderT: Sender]:
         """Return the means of the buckets that are not packed, between `complete` and `commit`."""
         return [mean.values for mean in self._means if mean.values is not None]
 
-    def commit(self, kinds: Sequence[bool], checksum: int, ranks: CollectiveChecks | None, factor: float) -> None:
+    def commit(
+        self,
+        kinds: Sequence[bool],
+        checksum: int,
+        ranks: CollectiveChecks | None,
+        factor: float,
+        may_undo: bool = False,
+    ) -> None:
         """Replace the gradients by that mean times a factor, and let the state continue from it.
 
         Args:
@@ -254,7 +280,10 @@ class Reducer[SenderT: Sender]:
             checksum: is the same on all ranks, and tells this step from those of other runs.
             ranks: for small exchanges in the main thread, or None if each rank may send its buckets in its own order.
             factor: is n for a sum.
+            may_undo: whether the script may still discard this mean. `keep_errors` or `undo_errors` then has to follow.
         """
+        if may_undo and self._earlier_errors is None:
+            self._earlier_errors = [mean.errors for mean in self._means]
         self._continue_from_mean(kinds, checksum, factor)
         if self._round_count % REORDERED_EVERY == 0 and len(self._order) > 1:
             self._reorder(ranks)
@@ -274,26 +303,14 @@ class Reducer[SenderT: Sender]:
         if self.rounds.has_sizes:
             self._tag = zlib.crc32(checksum.to_bytes(4, "little"), self._tag or 0)
 
-    def open_late(self) -> None:
-        """Open a round whose mean `receive_late` takes. The backward passes until then must not be passed on."""
+    def open(self) -> None:
+        """Open a round outside a backward pass. If `receive_late` takes it, no pass may be passed on until then."""
         self._open()
 
     def receive_late(self, receivers: Sequence[Tensor], kinds: Sequence[bool], checksum: int, factor: float) -> None:
         """Do `complete` and `commit`, but give the mean to copies of the parameters. A rank may call this alone."""
         self._complete_round()
         self._continue_from_mean(kinds, checksum, factor, receivers)
-
-    def remember(self) -> Callable[[], None]:
-        """Return a function that undoes what the next `commit` does to the state. A rank may call that alone."""
-        before = (self._tag, self._age, self._passes, self._last_passes)
-        of_means = [mean.remember() for mean in self._means]
-
-        def restore() -> None:
-            self._tag, self._age, self._passes, self._last_passes = before
-            for restore_mean in of_means:
-                restore_mean()
-
-        return restore
 
     def average_again(self, kinds: Sequence[bool]) -> None:
         """Average means that the ranks have edited. A second rounding to 4 bits would mislead sizes and errors."""
@@ -319,17 +336,28 @@ class Reducer[SenderT: Sender]:
         destination.close()
 
     def drop_errors(self) -> None:
-        """Forget what was rounded away, because it belongs to a discarded gradient or to another loss scale."""
+        """Forget what was rounded away, because it belongs to another loss scale."""
+        self._earlier_errors = None
         for mean in self._means:
             mean.errors = {}
 
+    def keep_errors(self) -> None:
+        """Note that a step has used the last means."""
+        self._earlier_errors = None
+
+    def undo_errors(self) -> None:
+        """Return to the errors of the last step, because the script has discarded the means since then."""
+        for mean, errors in zip(self._means, self._earlier_errors or (), strict=False):
+            mean.errors = errors
+        self._earlier_errors = None
+
     def kinds(self) -> list[bool]:
         """Return two bits for each parameter: whether it has a dense gradient, and whether it has a sparse one."""
-        bits = []
-        for parameter in self.buckets.parameters:
-            gradient = parameter.grad
-            is_sparse = gradient is not None and gradient.is_sparse
-            bits += [gradient is not None and not is_sparse, is_sparse]
+        gradients = [parameter.grad for parameter in self.buckets.parameters]
+        bits = [False] * (2 * len(gradients))
+        bits[::2] = [gradient is not None and not gradient.is_sparse for gradient in gradients]
+        if not all(bits[::2]):
+            bits[1::2] = [gradient is not None and gradient.is_sparse for gradient in gradients]
         return bits
 
     def _complete_round(self) -> None:
@@ -339,6 +367,7 @@ class Reducer[SenderT: Sender]:
         self._missing = {}
         self._writers.clear()
         self._watched.clear()
+        self._stamps = []
         self._is_outdated = False
 
     def _reorder(self, ranks: CollectiveChecks | None) -> None:
@@ -357,6 +386,10 @@ class Reducer[SenderT: Sender]:
             return self.loaded
         if self._tag is None:
             return {}
+        buckets = [mean.state_dict() for mean in self._means]
+        # A resumed job lacks the gradients that no step has used.
+        for bucket, errors in zip(buckets, self._earlier_errors or (), strict=False):
+            bucket["errors"] = errors
         return {
             "format": 1,
             "tag": self._tag,
@@ -364,7 +397,7 @@ class Reducer[SenderT: Sender]:
             "scale": self.buckets.scale,
             "slice": self._slice(),
             "rank": self._place,
-            "buckets": [mean.state_dict() for mean in self._means],
+            "buckets": buckets,
         }
 
     def adopt_loaded_buckets(self, world: World) -> None:
@@ -385,6 +418,7 @@ class Reducer[SenderT: Sender]:
         """Take a state. If it does not fit some rank, all ranks learn the sizes anew."""
         fits = state.get("format") == 1 and list(state["slice"]) == self._slice()
         self._tag = state["tag"] if fits else None
+        self._earlier_errors = None
         if fits:
             self._age = state["age"]
             for mean, entry in zip(self._means, state["buckets"], strict=True):

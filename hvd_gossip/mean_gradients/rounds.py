@@ -3,13 +3,17 @@
 A rank may open a round and never take the step, or take it much later than the others. So a round begins with a vote,
 which each rank casts exactly once: for the round when it opens it, or against it when it leaves. No gradient is sent
 before all ranks have voted for it, and a rank that has done so takes part until the round ends.
+
+The calls of a second thread have no fixed order among those of the script, which NCCL needs beside other communicators.
+There, the hooks of the pass *launch* the buckets themselves, provided that the vote finds all ranks in such a pass.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
 import torch
@@ -21,7 +25,7 @@ from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.headers import Header
-from hvd_gossip.comm.transport.torch_group import is_only_group
+from hvd_gossip.comm.transport.torch_group import has_launch_order, is_only_group, is_only_own_group
 from hvd_gossip.mean_gradients.buckets import Bucket, Buckets
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.mean_gradients.payoff import Payoff
@@ -45,6 +49,7 @@ class Rounds:
 
     Attributes:
         is_open: whether this rank has opened a round, and not finished it.
+        waiting_in_pass: returns the context in which a hook waits for other ranks. It is None if hooks must not wait.
     """
 
     def __init__(self, world: World, network: RankNetwork, buckets: Buckets) -> None:
@@ -61,6 +66,9 @@ class Rounds:
         self.is_open = False
         self._unsent: deque[tuple[Bucket, BucketMean]] = deque()
         self._tasks: list[concurrent.futures.Future] = []
+        self.waiting_in_pass: Callable[[], AbstractContextManager[None]] | None = None
+        self._is_of_pass = False
+        self._is_launching = False
         self._is_awaited = False
         self._has_left = False
         self._is_abandoned = False
@@ -73,8 +81,24 @@ class Rounds:
     @property
     def can_overlap(self) -> bool:
         """Whether buckets may travel in the background. NCCL can deadlock if two communicators are used at once."""
+        if self.may_launch:
+            return self._is_launching or not self.is_open
         group = self._network.group
         return self._thread is not None and not self._has_left and (group is None or is_only_group(group))
+
+    @property
+    def may_launch(self) -> bool:
+        """Whether hooks launch the buckets. They wait for the vote, so a rank without gradients has to cast it too."""
+        group = self._network.group
+        if self.waiting_in_pass is None or group is None or self._thread is None or self._has_left:
+            return False
+        # The hooks of two optimizers may fire in different orders on different ranks.
+        return is_only_own_group(group) and not is_only_group(group) and has_launch_order()
+
+    @property
+    def has_own_part(self) -> bool:
+        """Whether this rank needs the open round to be finished, because a backward pass of its own has opened it."""
+        return self.is_open and (self._is_of_pass or not self.may_launch)
 
     @property
     def has_sizes(self) -> bool:
@@ -91,24 +115,50 @@ class Rounds:
         """Whether copies of gradients have been handed to the second thread in the open round."""
         return bool(self._tasks)
 
-    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None) -> None:
+    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None, is_in_hook: bool) -> None:
         """Vote for a round.
 
         Args:
             buckets: each with its mean, in an order that is the same on all ranks.
             tag: identifies this rank's sizes, or None if it has none.
+            is_in_hook: whether a hook of a backward pass calls this.
         """
-        self._cast_vote(tag, leaves=False)
+        self._is_of_pass = is_in_hook
+        would_launch = is_in_hook and self.may_launch
+        self._cast_vote(tag, leaves=False, would_launch=would_launch)
         self._unsent = deque(buckets)
         self._count += 1
         self.payoff.begin_round()
         self.is_open = True
+        if would_launch:
+            with self._waiting_in_hook(), self._waiting_for:
+                stall.wait(self._vote.is_done)
+            self._is_launching = not self._vote.any("launches nothing")
 
-    def _cast_vote(self, tag: int | None, leaves: bool) -> None:
-        self._vote = Header(self._ranks, {"leaves": leaves, "lacks sizes": tag is None}, {"sizes": tag})
+    def _cast_vote(self, tag: int | None, leaves: bool, would_launch: bool = False) -> None:
+        flags = {"leaves": leaves, "lacks sizes": tag is None, "launches nothing": not would_launch}
+        self._vote = Header(self._ranks, flags, {"sizes": tag})
+
+    @contextmanager
+    def _waiting_in_hook(self) -> Iterator[None]:
+        assert self.waiting_in_pass is not None
+        with self.waiting_in_pass(), self._awaited():
+            yield
+
+    @contextmanager
+    def _awaited(self) -> Iterator[None]:
+        self._is_awaited = True
+        try:
+            yield
+        finally:
+            self._is_awaited = False
 
     def send_next(self) -> None:
-        """Let the second thread average a copy of the gradients of the next bucket."""
+        """Start the mean of a copy of the gradients of the next bucket."""
+        if self._is_launching:
+            with self._waiting_in_hook():
+                self._launch_next()
+            return
         bucket, mean = self._take_next()
         self._submit(mean, self._buckets.gather(bucket))
 
@@ -123,7 +173,10 @@ class Rounds:
         self._tasks.append(self._thread.submit(self._run_in_thread, task, self._tasks[-1:]))
 
     def send_rest(self) -> None:
-        """Hand all other buckets to the second thread, if it has begun this round."""
+        """Start the means of all other buckets, if this round has begun in the background."""
+        while self._is_launching and self._unsent:
+            with self._awaited():
+                self._launch_next()
         while self.has_begun and self._unsent:
             bucket, mean = self._take_next()
             self._submit(mean, *self._read_in_step(bucket))
@@ -134,23 +187,21 @@ class Rounds:
         group = self._network.group
         if self._thread is None or self._has_left or (group and group.must_run_alone):
             return False
-        send = self.send_next if self.can_overlap else self._enqueue_next
+        while self._unsent and self.can_overlap:
+            self.send_next()
         while self._unsent:
-            send()
+            with self._awaited():
+                self._launch_next()
         self._buckets.end_gathering()
         return True
 
-    def _enqueue_next(self) -> None:
+    def _launch_next(self) -> None:
         """Give the next bucket to a second stream. This keeps NCCL's calls in one order, but waits for all hosts."""
         bucket, mean = self._take_next()
         values = self._buckets.gather(bucket)
         task = accelerator.enqueued_beside(partial(self._average, mean, values, True), values)
         future = concurrent.futures.Future[list[Mark]]()
-        self._is_awaited = True
-        try:
-            future.set_result(task())
-        finally:
-            self._is_awaited = False
+        future.set_result(task())
         self._tasks.append(future)
 
     def _read_in_step(self, bucket: Bucket) -> tuple[Tensor, bool]:
@@ -179,6 +230,7 @@ class Rounds:
                 self._average(mean, *self._read_in_step(bucket))
         finally:
             self._is_awaited = False
+            self._is_launching = False
             self._unsent.clear()
             self._buckets.end_gathering()
         self.is_open = False
@@ -216,6 +268,7 @@ class Rounds:
         if self._has_left or self._thread is None:
             return
         self._has_left = True
+        self._is_launching = False
         if not self.is_open:
             self._cast_vote(None, leaves=True)
             return

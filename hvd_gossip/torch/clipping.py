@@ -1,7 +1,7 @@
 """Lets PyTorch's functions clip and unscale the mean gradient, as they do with DistributedDataParallel.
 
-There the backward pass ends with the mean. Ours must not wait for other ranks, so these functions do. Until the
-passes that a script has declared are complete, they stay local, as they do under DDP's `no_sync`.
+The last declared backward pass ends with the mean, so there is usually nothing to do. These functions average gradients
+that are still local, such as assigned ones. Inside `no_sync`, and until the declared passes are complete, they do not.
 
 Ranks that gossip keep their own gradients. Without a graph, these functions leave them as they are, and the step clips
 the mean once it has arrived. On a graph and with SGD, they clip by the factor that clips the mean.
@@ -13,6 +13,7 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -20,9 +21,10 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.comm.runtime import job, stall
-from hvd_gossip.mean_gradients.agreement import Call, Intent
+from hvd_gossip.mean_gradients.votes import Call
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.deferred_clipping import Norm
+from hvd_gossip.torch.engine.gradient_warnings import OWN_NORM
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.short_group import ShortGroup
 from hvd_gossip.utils.torch_internals import (
@@ -52,10 +54,10 @@ def follow_clipping(runner: OptimizerRunner) -> None:
 
 @functools.cache
 def wrap_functions() -> None:
-    with patching("clipping and norms", "Call optimizer.synchronize() before you clip gradients or take their norm"):
+    with patching("clipping", "Call optimizer.synchronize() before you clip gradients"):
         wrap_gradient_function(torch.nn.utils.clip_grad_norm_, clipping_mean)
         wrap_gradient_function(torch.nn.utils.clip_grad_value_, clipping_mean)
-        wrap_gradient_function(torch.nn.utils.get_total_norm, measuring_mean)
+        wrap_gradient_function(torch.nn.utils.get_total_norm, noting_norm)
         call_before_clipping(note_clipping)
         call_before_clipping(clip_own_gradients)
     with patching("GradScaler.unscale_", "Call optimizer.synchronize() before you unscale gradients"):
@@ -69,42 +71,40 @@ def runners_in_use() -> Iterator[OptimizerRunner]:
             yield runner
 
 
-def waiting_runners() -> Iterator[OptimizerRunner]:
-    """Return the runners that have yet to average the gradients of their next step."""
-    return (runner for runner in runners_in_use() if runner.backward_passes.await_mean)
-
-
-def average(runner: OptimizerRunner, call: Call) -> None:
-    advice = f" {call.name} averages the gradients first, so it waits for all ranks. "
-    if runner.backward_passes.allowed > 1 and call.intent is not Intent.SYNCHRONIZE:
-        advice += "If ranks may run different numbers of passes, or not all of them call it, call "
-    else:
-        advice += "Call it on every rank, or call "
-    advice += "optimizer.synchronize() on every rank before it."
-    with stall.advising(advice):
-        runner.synchronize(call)
-
-
-def average_if_complete(runner: OptimizerRunner, call: Call) -> None:
-    passes = runner.backward_passes
-    if passes.allowed > 1:
-        effect = ", which is a local operation" if passes.are_incomplete else ""
-        rank = job.comm().Get_rank()
-        stall.monitor.fact = f" Rank {rank} clipped or took a norm {passes.progress}{effect}."
-    if passes.are_incomplete:
-        if call.intent is Intent.CLIP:
-            passes.note_local_clipping()
-    elif call.intent is Intent.CLIP or passes.stage is Stage.OWN:
-        average(runner, call)
-    if call.intent is Intent.READ and passes.allowed > 1:
-        passes.warnings.note_norm(runner.parameters.wholes)
+def takes_mean(runner: OptimizerRunner) -> bool:
+    """Return whether these functions act on the mean gradient of a runner."""
+    return runner.backward_passes.ends_with_mean and not runner.backward_passes.is_superseded
 
 
 def runners_of(parameters: Sequence[Tensor]) -> Iterator[OptimizerRunner]:
-    """Yield the waiting runners that train any of these parameters."""
-    for runner in waiting_runners():
+    """Yield the runners with a mean gradient that train any of these parameters."""
+    for runner in filter(takes_mean, runners_in_use()):
         if not set(map(id, parameters)).isdisjoint(map(id, runner.parameters.wholes)):
             yield runner
+
+
+def average(runner: OptimizerRunner, name: str, only_reads: bool = False) -> None:
+    advice = (
+        f" {name} averages gradients that are still local, so it waits for all ranks. To call it on some ranks only, "
+        "call optimizer.synchronize() on every rank before it, or call it inside `with optimizer.no_sync():`."
+    )
+    with stall.advising(advice):
+        runner.take_mean(Call(name), only_reads)
+
+
+def has_gradients(runner: OptimizerRunner) -> bool:
+    return any(parameter.grad is not None for parameter in runner.parameters.wholes)
+
+
+def note_own_clipping(runner: OptimizerRunner) -> None:
+    """Note that a script clips its own gradients. Outside `no_sync`, they may belong to a short group."""
+    passes = runner.backward_passes
+    if not passes.is_local and has_gradients(runner):
+        stall.monitor.fact = (
+            f" Rank {job.comm().Get_rank()} clipped {passes.progress}, which is a local operation. If ranks may run "
+            "different numbers of passes, call optimizer.synchronize() on every rank first."
+        )
+        passes.note_local_clipping()
 
 
 def only_reads(limit: object) -> bool:
@@ -117,25 +117,30 @@ def average_parameters(parameters: list[Tensor], name: str, limit: object) -> Sh
     """Average the gradients before they are clipped. Return what keeps the call, if it may belong to a short group."""
     runners = list(runners_of(parameters))
     group = None
-    # The step of one optimizer cannot repeat a call for several.
-    if len(runners) == 1 and not only_reads(limit):
-        group = runners[0].backward_passes.short_group(runners[0].parameters.wholes)
     for runner in runners:
-        average_if_complete(runner, Call(name, Intent.READ if only_reads(limit) else Intent.CLIP))
+        passes = runner.backward_passes
+        if not passes.clips_own:
+            average(runner, name, only_reads(limit))
+            if not only_reads(limit):
+                passes.note_clipped_mean()
+        elif not only_reads(limit):
+            # The step of one optimizer cannot repeat a call for several.
+            if len(runners) == 1 and not passes.is_local and has_gradients(runner):
+                group = passes.short_group(runner.parameters.wholes)
+            note_own_clipping(runner)
     return group
 
 
 def note_clipping(parameters: Sequence[Tensor], limit: object, norm: Tensor) -> None:
     """Note a call of `clip_grads_with_norm_`, which has to act on the gradients whose norm the script has taken."""
-    for runner in runners_of(parameters):
+    for runner in () if only_reads(limit) else runners_of(parameters):
         passes = runner.backward_passes
-        if only_reads(limit):
-            # This multiplies the gradients by 1, which PyTorch counts as a write.
-            passes.warnings.forget_norm()
-        elif passes.stage is Stage.READ:
-            passes.note_mean(Intent.CLIP)
-        elif passes.are_incomplete:
-            passes.note_local_clipping()
+        if passes.clips_own:
+            note_own_clipping(runner)
+        elif passes.stage is Stage.AVERAGED:
+            passes.note_clipped_mean()
+        elif passes.stage in (Stage.OWN, Stage.DISCARDED) and has_gradients(runner):
+            raise ValueError(OWN_NORM)
 
 
 def clip_own_gradients(parameters: list[Tensor], limit: float | Tensor, norm: Tensor) -> None:
@@ -177,19 +182,12 @@ def note_norm(norm: Tensor, norm_type: float | str, count: int) -> None:
 
 
 @disable_dynamo
-def average_gradients(tensors: list[Tensor]) -> list[Tensor]:
-    """Average the gradients among some tensors. Return these, with the gradients that only other ranks had."""
-    added = []
-    for runner in waiting_runners():
-        given = set(map(id, tensors))
-        parameters = runner.parameters.wholes
-        gradients = [p.grad for p in parameters if p.grad is not None]
-        are_given = [key in given for key in map(id, gradients)]
-        if any(are_given):
-            missing = [p for p in parameters if p.grad is None] if all(are_given) else []
-            average_if_complete(runner, Call("get_total_norm", Intent.READ))
-            added += [p.grad for p in missing if p.grad is not None]
-    return tensors + added
+def read_norm[T](parameters: Sequence[Tensor], clip: Callable[[], T]) -> T:
+    """Clip to an infinite limit. That multiplies the gradients by 1, which PyTorch counts as a write."""
+    with ExitStack() as stack:
+        for runner in runners_of(parameters):
+            stack.enter_context(runner.engine.reading_gradients())
+        return clip()
 
 
 def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
@@ -201,6 +199,8 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
         if may_break_graph() and (group := average_parameters(listed, name, limit)):
             local = functools.partial(clip, listed, *arguments, **options)
             return group.clip(local, again=functools.partial(clip_mean, listed, *arguments, **options))
+        if only_reads(limit) and listed and may_break_graph():
+            return read_norm(listed, functools.partial(clip, listed, *arguments, **options))
         if name == "clip_grad_value_" and listed and may_break_graph():
             defer_clipping(listed, arguments[0] if arguments else options["clip_value"])
             if all(parameter.grad is None for parameter in listed):
@@ -211,25 +211,28 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
     return clip_mean
 
 
-def measuring_mean(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    def measure_mean(tensors: Any, *arguments: Any, **options: Any) -> Tensor:
+def noting_norm(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return a `get_total_norm` that tells gossip which kind of norm `clip_grads_with_norm_` is given next."""
+
+    def measure_and_note(tensors: Any, *arguments: Any, **options: Any) -> Tensor:
         listed = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        if not may_break_graph():
-            return measure(listed, *arguments, **options)
-        norm = measure(average_gradients(listed), *arguments, **options)
-        note_norm(norm, arguments[0] if arguments else options.get("norm_type", 2), len(listed))
+        norm = measure(listed, *arguments, **options)
+        if may_break_graph():
+            note_norm(norm, arguments[0] if arguments else options.get("norm_type", 2), len(listed))
         return norm
 
-    return measure_mean
+    return measure_and_note
 
 
 def unscaling_mean(unscale: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(unscale)
     def unscale_mean(self: torch.amp.GradScaler, optimizer: Any, *arguments: Any, **options: Any) -> None:
-        runner = getattr(optimizer, "gossip", None)
-        if self.is_enabled() and isinstance(runner, OptimizerRunner) and runner in waiting_runners():
+        runner: Any = getattr(optimizer, "gossip", None)
+        is_in_use = isinstance(runner, OptimizerRunner) and not runner.is_shut_down
+        if self.is_enabled() and is_in_use and takes_mean(runner) and not runner.backward_passes.is_local:
             # A scaler unscales only once per step, so no more passes follow.
-            average(runner, Call("GradScaler.unscale_", scale=self.get_scale()))
+            average(runner, "GradScaler.unscale_")
+            runner.backward_passes.note_synchronized()
         unscale(self, optimizer, *arguments, **options)
 
     return unscale_mean

@@ -91,10 +91,24 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Average the gradients now, if the algorithm averages gradients.
 
         All ranks must call this method. Call it before you read or change the mean gradient, and then call `step`
-        inside `skip_synchronize`. With the default method, PyTorch's clipping functions call it for you after the last
-        backward pass.
+        inside `skip_synchronize`. With the default method, the last declared backward pass has already averaged them.
         """
         self.gossip.synchronize()
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Return a context in which backward passes and PyTorch's clipping functions are local, and send nothing.
+
+        Use it to accumulate gradients, to clip each sample, or to run a pass on one rank alone. Gradients that are
+        still local afterwards are averaged by the next backward pass outside it, by `synchronize` or by `step`.
+        """
+        passes = self.gossip.backward_passes
+        was_local = passes.is_local
+        passes.is_local = True
+        try:
+            yield
+        finally:
+            passes.is_local = was_local
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:

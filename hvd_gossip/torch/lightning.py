@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -336,6 +336,15 @@ class GossipStrategy(ParallelStrategy):
         plugin: Any = self.precision_plugin
         plugin.clip_gradients = partial(clip_mean, partial(type(plugin).clip_gradients, plugin))
 
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Return the context of the backward passes that only accumulate gradients."""
+        with ExitStack() as stack:
+            for optimizer in self.optimizers:
+                if isinstance(optimizer, GossipOptimizer) and optimizer.gossip.backward_passes.ends_with_mean:
+                    stack.enter_context(optimizer.no_sync())
+            yield
+
     def optimizer_step(
         self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
@@ -344,7 +353,7 @@ class GossipStrategy(ParallelStrategy):
             closure = partial(self._evaluate, optimizer, closure)
             passes = optimizer.gossip.backward_passes
             is_manual = self.lightning_module is not None and not self.lightning_module.automatic_optimization
-            if is_manual and passes.await_mean and passes.have_begun:
+            if is_manual and passes.ends_with_mean and passes.have_begun:
                 # This method leaves the closure to the optimizer, which may ignore it.
                 optimizer.gossip.synchronize_once()
         return super().optimizer_step(optimizer, closure, model, **kwargs)

@@ -73,9 +73,9 @@ def DistributedOptimizer(
             between nodes, and everything else is exact, as with "none". "fp16" and "bf16" send 16-bit floats, and
             "int4" averages gradients in 4 bits between all ranks. `algorithm="allreduce"` does not support "bf16".
             L-BFGS gets exact means instead of 4 bits.
-        backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. The default
-            method allows any number, and keeps norms and clipping local until this one is reached. With others, as in
-            Horovod, one more pass raises an AssertionError, and so does `zero_grad` between `backward` and `step`.
+        backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. With the
+            default method, the last of them ends with the mean in `.grad`, and so does each further one. With others,
+            as in Horovod, one more pass raises an AssertionError, as does `zero_grad` between `backward` and `step`.
         op: `Average`. If gradients are averaged, `Sum` adds them up instead.
         gradient_predivide_factor: accepted for compatibility with Horovod; it does not change the result.
         num_groups: Horovod's deprecated name for `groups`.

@@ -63,6 +63,7 @@ __all__ = [
     "end_batch",
     "find_data_parallel",
     "has_averaged",
+    "has_several_gradient_hooks",
     "has_step_hooks",
     "has_unscaled",
     "hides_gradient",
@@ -258,6 +259,11 @@ backward_id: Callable[[], int] = torch._C._current_graph_task_id
 def is_in_backward() -> bool:
     """Return whether the autograd engine is running a backward pass in this thread."""
     return backward_id() >= 0
+
+
+def has_several_gradient_hooks(parameter: Tensor) -> bool:
+    """Return whether more than one hook runs after a parameter's gradient has been accumulated."""
+    return len(parameter._post_accumulate_grad_hooks or ()) > 1
 
 
 def main_frame() -> FrameType | None:

@@ -136,6 +136,12 @@ def test_a_global_average_of_a_step_is_not_taken_for_another_operation(run):
 def test_a_deadlock_after_uneven_passes_names_their_counts_and_the_cure(run):
     job = run(2, SCRIPTS / "clips_after_uneven_passes.py")
     assert job.status != 0
-    assert "Rank 0 clipped or took a norm after 4 of 4 backward passes" in job.err
-    assert "Rank 1 clipped or took a norm after 3 of 4 backward passes" in job.err
-    assert "optimizer.synchronize() on every rank before it" in job.err
+    assert "Rank 1 clipped after 3 of 4 backward passes" in job.err
+    assert "call optimizer.synchronize() on every rank first" in job.err
+
+
+@pytest.mark.parametrize("then", ["barrier", "end"])
+def test_a_backward_pass_on_one_rank_ends_in_a_report_that_names_no_sync(run, then):
+    job = run(2, SCRIPTS / "passes_alone.py", then)
+    assert job.status != 0
+    assert "with optimizer.no_sync():" in job.err

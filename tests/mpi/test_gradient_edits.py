@@ -1,25 +1,26 @@
-"""After the last declared pass, the same factors or terms on all ranks are harmless, and other edits are refused."""
+"""After the last declared pass, a script may edit the mean in any way, provided that all ranks do the same."""
 
 import threading
+from contextlib import nullcontext
 
 import pytest
 import torch
-from mean_scripts import Script, assert_trained_alike, pretend_nodes
+from mean_scripts import Script, assert_equal_on_all_ranks, assert_trained_alike, pretend_nodes
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
-from torch.nn.utils import clip_grad_norm_, get_total_norm
+from torch.nn.utils import clip_grad_norm_
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport.horovod import HorovodMean
-from hvd_gossip.mean_gradients import buckets
+from hvd_gossip.mean_gradients import agreement, buckets, edits
 from hvd_gossip.mean_gradients.rounds import Rounds
 
 pytestmark = [
     pytest.mark.ranks(2, 4, reason="the ranks have to differ"),
     pytest.mark.filterwarnings("error::UserWarning"),
 ]
-REMEDIES = r"To edit the mean, call optimizer.synchronize\(\) first. To edit each .* backward_passes_per_step above"
+REMEDIES = r"edited the mean gradient differently.*optimizer.no_sync\(\).*optimizer.synchronize\(\)"
 LATE = 5
 """A step that is neither the first one nor a spot check."""
 
@@ -51,14 +52,14 @@ def from_step(first, edit):
     return before_step
 
 
-def assert_refused(script, step, before_step, match=f"The gradient of parameter 2 was edited.*{REMEDIES}"):
+def assert_refused(script, step, before_step, match=REMEDIES):
     before = script.values()
     with pytest.raises(ValueError, match=match):
         script.train([step], before_step)
     assert torch.equal(script.values(), before)
 
 
-HARMLESS = {
+SAME = {
     "divided": lambda p: p.grad.div_(3),
     "divided through data": lambda p: p.grad.data.div_(3),
     "replaced by a multiple": lambda p: setattr(p, "grad", p.grad * 0.7 / -3),
@@ -71,15 +72,20 @@ HARMLESS = {
     "pruned with a penalty": lambda p: p.grad.add_(p.detach(), alpha=0.1).mul_(p.detach().abs() > 0.1),
     "factor for each row": lambda p: p.grad.mul_(torch.linspace(0.1, 1, len(p), device=p.device)[:, None]),
     "other layout": lambda p: setattr(p, "grad", p.grad.t().contiguous().t()),
+    "normalized": lambda p: p.grad.div_(p.grad.norm()),
+    "centered": lambda p: p.grad.sub_(p.grad.mean(1, keepdim=True)),
+    "replaced": lambda p: setattr(p, "grad", p.grad.tanh()),
+    "clamped": lambda p: p.grad.clamp_(-0.001, 0.001),
+    "clamped through data": lambda p: p.grad.data.clamp_(-0.001, 0.001),
 }
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("name", HARMLESS)
-def test_the_same_factors_or_terms_are_harmless(options, name):
+@pytest.mark.parametrize("name", SAME)
+def test_the_same_edit_on_all_ranks_gives_the_result_of_one_process(options, name):
     def edit(script, step):
         if step not in (1, 2, 3, 4):
-            HARMLESS[name](script.model[2].weight)
+            SAME[name](script.model[2].weight)
 
     script, alone = Script(**options), Script(is_alone=True)
     script.train(range(8), edit)
@@ -87,14 +93,8 @@ def test_the_same_factors_or_terms_are_harmless(options, name):
     assert_trained_alike(script, alone, options["compression"])
 
 
-HARMFUL = {
-    "own norm": lambda p: p.grad.div_(p.grad.norm()),
-    "factor on one rank": lambda p: hvd.rank() == 1 and p.grad.mul_(0.99),
-    "replaced": lambda p: setattr(p, "grad", p.grad.sign()),
-    "clamped": lambda p: p.grad.clamp_(-0.001, 0.001),
-    "own mask": lambda p: p.grad.mul_(p.grad > 0),
-    "own norm and a penalty": lambda p: p.grad.div_(p.grad.norm()).add_(p.detach(), alpha=0.1),
-    "clamped with a penalty": lambda p: p.grad.clamp_(-0.001, 0.001).add_(p.detach(), alpha=0.1),
+UNEVEN = {
+    "factor on one rank": lambda p: hvd.rank() == 1 and p.grad.mul_(0.9),
     "penalty on one rank": lambda p: hvd.rank() == 1 and p.grad.add_(p.detach(), alpha=0.1),
     "zeroed on one rank": lambda p: hvd.rank() == 1 and p.grad.zero_(),
     "removed on one rank": lambda p: hvd.rank() == 1 and setattr(p, "grad", None),
@@ -102,59 +102,41 @@ HARMFUL = {
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("name", HARMFUL)
-def test_any_other_edit_is_refused_before_the_model_changes(options, name):
-    edit = from_step(0, HARMFUL[name])
+@pytest.mark.parametrize("name", UNEVEN)
+def test_an_edit_on_one_rank_is_refused_at_once(options, name):
+    edit = from_step(0, UNEVEN[name])
     assert_refused(Script(**options), 0, edit)
     script = Script(**options)
     script.train(range(LATE))
     assert_refused(script, LATE, edit)
 
 
-def test_a_write_through_data_is_refused(options):
-    script = Script(**options)
-    # Without overlap, gradients are read only in spot checks.
-    step = LATE if script.optimizer.gossip.engine.agreement.reducer._gains_by_overlap and Rounds.can_overlap else 4
-    script.train(range(step))
-    assert_refused(script, step, from_step(0, lambda p: p.grad.data.div_(p.grad.norm())))
-
-
-def test_a_clamp_is_refused_when_it_first_touches_a_single_entry(options):
-    def clamp(script, step):
-        gradient = script.model[2].weight.grad
-        is_reached = step == LATE and hvd.rank() == 1
-        limit = gradient.abs().flatten().topk(2).values[1] if is_reached else 1e9
-        gradient.clamp_(-limit, limit)
+@pytest.mark.parametrize("through_data", [False, True])
+def test_edits_that_only_values_tell_apart_are_refused_when_the_replicas_are_compared(options, through_data):
+    def edit(parameter):
+        (parameter.grad.data if through_data else parameter.grad).mul_(1 + hvd.rank())
 
     script = Script(**options)
-    script.train(range(LATE), clamp)
-    assert_refused(script, LATE, clamp)
+    script.train(range(4))
+    assert_refused(script, 4, from_step(0, edit))
 
 
-@pytest.mark.parametrize("then", [clip_grad_norm_, lambda parameters, _: get_total_norm([p.grad for p in parameters])])
-def test_an_edit_before_a_norm_is_refused_too(initialized, then):
-    def edit(script, step):
-        HARMFUL["own norm"](script.model[2].weight)
-        then(script.model.parameters(), 0.5)
+def test_steps_between_these_checks_read_no_gradient(initialized, monkeypatch):
+    script = Script()
+    script.train(range(LATE))
+    monkeypatch.delattr(agreement, "take_fingerprints")
+    monkeypatch.delattr(edits, "take_fingerprints")
+    assert_equal_on_all_ranks(script.train(range(LATE, 8), from_step(0, SAME["normalized"])))
 
-    assert_refused(Script(), 0, edit)
 
-
-def test_both_remedies_work(initialized):
-    def edit_mean(script, step):
-        script.optimizer.synchronize()
-        normalize(script, step)
-
-    normalize = from_step(0, HARMFUL["own norm"])
-    script, alone = Script(), Script(is_alone=True)
-    script.train(range(3), edit_mean)
-    alone.train(range(3), normalize)
-    assert_trained_alike(script, alone, None)
-
-    script, own = Script(backward_passes_per_step=2), Script(is_alone=True)
+@pytest.mark.parametrize("way", ["no_sync", "declared"])
+def test_a_rank_edits_its_own_gradient_before_the_passes_are_complete(initialized, way):
+    normalize = from_step(0, SAME["normalized"])
+    script, own = Script(backward_passes_per_step=1 + (way == "declared")), Script(is_alone=True)
     own.ranks = script.ranks
-    for each in (script, own):
-        each.train([0], normalize)
+    with script.optimizer.no_sync() if way == "no_sync" else nullcontext():
+        script.train([0], normalize)
+    own.train([0], normalize)
     torch.testing.assert_close(script.values(), hvd.allreduce(own.values()))
 
 
@@ -163,12 +145,12 @@ def test_a_rank_that_has_joined_accepts_a_factor(options):
         return rank > 0 or step < 2
 
     script, alone = Script(**options), Script(is_alone=True)
-    script.train([step for step in range(4) if has_data(step, hvd.rank())], from_step(0, HARMLESS["divided"]))
+    script.train([step for step in range(4) if has_data(step, hvd.rank())], from_step(0, SAME["divided"]))
     hvd.join()
     for step in range(4):
         alone.optimizer.zero_grad()
         alone.loss(step, lambda rank, step=step: has_data(step, rank)).backward()
-        HARMLESS["divided"](alone.model[2].weight)
+        SAME["divided"](alone.model[2].weight)
         alone.optimizer.step()
     assert_trained_alike(script, alone, options["compression"])
 
@@ -202,7 +184,7 @@ def fail_beside_a_joined_rank():
     script = Script()
     before = script.train(range(4))
     with pytest.raises(ValueError, match=REMEDIES):
-        script.train([4], from_step(0, HARMFUL["clamped"])) if hvd.rank() else hvd.join()
+        script.train([4], from_step(0, UNEVEN["factor on one rank"])) if hvd.rank() else hvd.join()
     assert torch.equal(script.values(), before)
 
 
@@ -222,24 +204,6 @@ def test_rounding_underflow_and_overflow_are_no_edits(initialized, dtype):
             torch.testing.assert_close(-weights.detach(), expected)
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-@pytest.mark.parametrize("size", [1, 2, 50])
-def test_a_penalty_is_accepted_for_any_size_and_clipping_is_not(initialized, dtype, size):
-    weights = nn.Parameter(torch.linspace(1, 2, size, dtype=dtype))
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weights], lr=0.01))
-    torch.manual_seed(hvd.rank())
-    for step in range(40):
-        optimizer.zero_grad()
-        weights.backward(torch.randn(size).to(dtype))
-        weights.grad.add_(weights.detach(), alpha=10.0 ** -(step % 5))
-        optimizer.step()
-    optimizer.zero_grad()
-    weights.backward(torch.linspace(1, 2, size, dtype=dtype) * (1 + hvd.rank()))
-    weights.grad.mul_(0.5 / (2 + hvd.rank()))
-    with pytest.raises(ValueError, match=REMEDIES):
-        optimizer.step()
-
-
 def test_sparse_gradients_may_be_scaled_and_made_dense(initialized):
     table = nn.Embedding(8, 2, sparse=True)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(table.parameters(), lr=1))
@@ -251,10 +215,11 @@ def test_sparse_gradients_may_be_scaled_and_made_dense(initialized):
         assert table.weight.grad.to_dense().sum() == pytest.approx(1)
 
 
-def test_hooks_of_the_backward_pass_act_on_each_ranks_own_gradient(options):
+@pytest.mark.parametrize("name", ["clamped", "clamped through data"])
+def test_hooks_of_the_backward_pass_act_on_each_ranks_own_gradient(options, name):
     script, own = Script(**options), Script(**options, backward_passes_per_step=2)
-    script.model[2].weight.register_post_accumulate_grad_hook(lambda p: HARMFUL["clamped"](p) is None or None)
-    assert torch.equal(script.train(range(4)), own.train(range(4), from_step(0, HARMFUL["clamped"])))
+    script.model[2].weight.register_post_accumulate_grad_hook(lambda p: SAME[name](p) is None or None)
+    assert torch.equal(script.train(range(4)), own.train(range(4), from_step(0, SAME[name])))
 
 
 @pytest.mark.parametrize("averager", ["script", "optimizer"])
@@ -281,4 +246,4 @@ def test_means_that_differ_are_refused_unless_by_rounding(initialized):
 
     script = Script()
     script.train(range(2), clip)
-    assert_refused(script, 2, clip, f"as if they were its own.*{REMEDIES}")
+    assert_refused(script, 2, clip)

@@ -2,6 +2,7 @@
 
 import copy
 import random
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -53,24 +54,15 @@ def train_without_last_rank(alone, bad_step):
 
 
 @pytest.mark.parametrize("reset", ["optimizer", "model", "in place"])
-def test_a_backward_pass_on_one_rank_changes_no_bit(script, compression, reset):
+def test_a_local_pass_on_one_rank_changes_no_bit(script, compression, reset):
     for step in STEPS:
         if is_last() and step >= 2:
-            script.loss(99).backward()
+            with script.optimizer.no_sync():
+                script.loss(99).backward()
             (script.optimizer if reset == "optimizer" else script.model).zero_grad(set_to_none=reset != "in place")
         hvd.barrier()
         script.train([step])
     assert torch.equal(script.values(), Script(compression=compression).train(STEPS))
-
-
-def test_a_rank_may_synchronize_a_pass_of_its_own_and_discard_it(script, alone, compression):
-    for step in STEPS:
-        if is_last() and step == 3:
-            (100 * script.loss(99)).backward()
-            script.optimizer.synchronize()
-        script.train([step])
-    alone.train(STEPS)
-    assert_trained_alike(script, alone, compression)
 
 
 @pytest.mark.parametrize("ranks", ["one", "all"])
@@ -80,7 +72,8 @@ def test_a_backward_pass_needs_no_step(ranks, then, monkeypatch):
     script = Script()
     script.train(range(3))
     if ranks == "all" or is_last():
-        script.loss(99).backward()
+        with nullcontext() if ranks == "all" else script.optimizer.no_sync():
+            script.loss(99).backward()
     script.optimizer.zero_grad()
     if then == "shutdown":
         hvd.shutdown()
@@ -107,8 +100,10 @@ def test_gradients_accumulate_over_any_number_of_passes(script, alone, compressi
 
     for step in STEPS:
         script.optimizer.zero_grad()
-        for _ in range(passes(step, hvd.rank())):
-            script.loss(step).backward()
+        with script.optimizer.no_sync():
+            for _ in range(passes(step, hvd.rank()) - 1):
+                script.loss(step).backward()
+        script.loss(step).backward()
         script.optimizer.step()
         alone.optimizer.zero_grad()
         alone.loss(step, lambda rank, step=step: passes(step, rank)).backward()
@@ -117,13 +112,10 @@ def test_gradients_accumulate_over_any_number_of_passes(script, alone, compressi
 
 
 @several_ranks
-@pytest.mark.parametrize("habit", ["accumulation", "edits"])
-def test_a_habit_is_soon_sent_only_once(habit):
+def test_an_edited_mean_is_sent_only_once():
     def before_step(script, step):
-        if habit == "accumulation":
-            script.loss(step).backward()
-        else:
-            script.model[0].bias.grad.data.mul_(2)
+        for parameter in script.model.parameters():
+            parameter.grad = parameter.grad / 2
 
     plain, script = Script(compression="int4"), Script(compression="int4")
     plain.train(range(30))
@@ -143,12 +135,13 @@ EDITS = {
 
 @several_ranks
 @pytest.mark.parametrize("name", EDITS)
-def test_a_rank_may_discard_its_batch_by_resetting_all_gradients(script, alone, compression, name):
+def test_a_rank_may_discard_its_batch_by_resetting_its_local_gradients(script, alone, compression, name):
     def edit(script, step):
         for parameter in script.model.parameters() if step == 3 and is_last() else ():
             EDITS[name](parameter)
 
-    script.train(STEPS, edit)
+    with script.optimizer.no_sync():
+        script.train(STEPS, edit)
     train_without_last_rank(alone, 3)
     assert_trained_alike(script, alone, compression)
 
@@ -204,28 +197,15 @@ def test_one_rank_may_measure_the_gradient_after_the_step(script, alone, compres
 
 
 @several_ranks
-def test_edits_of_the_mean_that_differ_between_ranks_are_averaged(script, alone, compression):
-    def scale(script, step):
-        script.optimizer.synchronize()
-        for parameter in script.model.parameters():
-            parameter.grad.data.mul_(0.5 + hvd.rank() % 2)
-
-    script.train(STEPS, scale)
-    alone.train(STEPS)
-    assert_trained_alike(script, alone, compression)
-
-
-@several_ranks
 @pytest.mark.filterwarnings("ignore:rank .* not finite")
 @pytest.mark.parametrize("who", ["one", "all"])
 def test_a_discarded_batch_reaches_no_replica(script, alone, compression, who):
     for step in STEPS:
         is_bad = step == 3 and is_last()
         script.optimizer.zero_grad()
-        (script.loss(step) * (torch.nan if is_bad else 1)).backward()
-        if is_bad or who == "all":
-            script.optimizer.synchronize()
-        if is_bad:
+        with script.optimizer.no_sync() if who == "one" else nullcontext():
+            (script.loss(step) * (torch.nan if is_bad else 1)).backward()
+        if not script.model[0].weight.grad.isfinite().all():
             script.optimizer.zero_grad()
         script.optimizer.step()
     if who == "one":
@@ -253,7 +233,8 @@ def test_a_rank_that_skips_a_step_catches_up(script, alone, compression, meeting
     for step in STEPS:
         getattr(script, reset).zero_grad()
         if is_last() and step == 3:
-            (script.loss(99) * torch.nan).backward()
+            with script.optimizer.no_sync():
+                (script.loss(99) * torch.nan).backward()
             getattr(script, reset).zero_grad()
         if not is_last() or step != STEPS[-1]:
             script.loss(step).backward()

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from gpu_costs import COUNTING_RANK, counted_costs
 from jobs.scripts.forced_plans import always_delay
-from mean_scripts import Script, assert_equal_on_all_ranks, pretend_nodes, sgd
+from mean_scripts import Script, pretend_nodes, sgd
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
@@ -25,6 +25,7 @@ from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.mean_gradients import baseline, buckets, reducer
+from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.torch.engine.mean import engine
@@ -34,8 +35,6 @@ BUCKETS = 12
 BUCKET_LENGTH = 4 * 16 * 64
 """Four ranks own equal slices of whole aligned units."""
 PARAMETERS = BUCKETS * BUCKET_LENGTH
-FINGERPRINT_BYTES = 8
-"""Each gradient is read when it is sent, and again in the step."""
 
 
 @pytest.fixture
@@ -110,12 +109,12 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     # DistributedDataParallel keeps one copy in its buckets.
     assert ours.copies - (plain.copies + 1) <= most_copies(here.size)
     if per_node == 1:
-        assert 35 < ours.bytes - plain.bytes - FINGERPRINT_BYTES <= 40
+        assert 35 < ours.bytes - plain.bytes <= 40
         batches = 2 * BUCKETS
         assert ours.launches - plain.launches + batches <= 12 * BUCKETS
     # Between nodes, the sizes learn in a pass of their own.
     passes = 19.6 if per_node == 1 else 22.2
-    assert ours.kernel_bytes == pytest.approx(FINGERPRINT_BYTES + (passes + 6.5 / nodes) / per_node, rel=0.01)
+    assert ours.kernel_bytes == pytest.approx((passes + 6.5 / nodes) / per_node, rel=0.01)
     state = ours.optimizer.state_dict()["hvd_gossip"]["mean_gradients"]["buckets"]
     kept = sum(tensor.nbytes for bucket in state for tensor in (bucket["sizes"], *bucket["errors"].values()))
     assert kept / PARAMETERS == pytest.approx((4 + 2 / nodes) / per_node)
@@ -290,7 +289,8 @@ def test_the_traffic_of_bfloat16_gradients_is_what_nccl_gets(here, cuda, compres
     optimizer.step()
     assert (weights.grad == (here.size - 1) / 2).all()
     assert -cuda.groups[0].batches[-1][0][2] == width * len(weights)
-    assert optimizer.gossip.traffic.bytes == pytest.approx(2 * (1 - 1 / here.size) * width * len(weights), abs=100)
+    # The ranks also vote at the end of the pass, and in the step.
+    assert optimizer.gossip.traffic.bytes == pytest.approx(2 * (1 - 1 / here.size) * width * len(weights), abs=2 * 100)
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
@@ -345,7 +345,7 @@ HABITS = {
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 @pytest.mark.parametrize("habit", HABITS)
-def test_the_host_waits_once_per_step_and_once_more_to_compare_means(cuda, habit, compression):
+def test_the_host_never_waits_for_the_gpu(cuda, habit, compression):
     def before_step(script, step):
         HABITS[habit](script)
 
@@ -355,8 +355,7 @@ def test_the_host_waits_once_per_step_and_once_more_to_compare_means(cuda, habit
     cuda.waits.clear()
     cuda.is_behind = True
     result = script.train(range(9, 13), before_step)
-    compares_means = habit in ("clipping by value", "synchronize and clipping")
-    assert sum(waits_of_package(cuda).values()) == 4 * (1 + compares_means)
+    assert waits_of_package(cuda) == {}
     cuda.is_behind = False
     expected = Script(compression=compression).train(range(13), before_step)
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)
@@ -374,26 +373,19 @@ EDITS = {
 }
 
 
-@pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.two_ranks_suffice
-def test_a_rare_edit_on_one_rank_is_noticed(cuda, name, is_mean):
+def test_a_rare_edit_on_one_rank_is_noticed_when_the_replicas_are_compared(cuda, name):
     def edit(script, step):
-        if is_mean:
-            script.optimizer.synchronize()
-        if step == 3 and hvd.rank() == 1:
+        if step == 4 and hvd.rank() == 1:
             EDITS[name](script.model[2].weight)
 
-    if not is_mean:
-        with pytest.raises(ValueError, match="The gradient of parameter 2 was edited"):
-            Script(device="cuda", compression="int4").train(range(4), edit)
-        return
-    result = Script(device="cuda", compression="int4").train(range(5), edit)
-    assert_equal_on_all_ranks(result)
-    assert torch.equal(result, Script(compression="int4").train(range(5), edit))
+    script = Script(device="cuda", compression="int4")
+    with pytest.raises(ValueError, match="edited the mean gradient differently"):
+        script.train(range(5), edit)
 
 
-@pytest.mark.parametrize(("name", "last_step"), [("in place", 5), ("replaced", 5), ("data", 8)])
+@pytest.mark.parametrize(("name", "last_step"), [("in place", 5), ("removed", 5), ("data", 8)])
 @pytest.mark.two_ranks_suffice
 def test_an_edit_after_clipping_is_noticed_at_once_if_pytorch_counts_it(cuda, name, last_step):
     def clip_and_edit(script, step):
@@ -555,6 +547,48 @@ def test_other_communicators_cannot_deadlock(here, cuda, method, other, keeps_or
     for script in scripts:
         script.optimizer.gossip.cancel_pending()
     monkeypatch.setattr(dist, "is_initialized", lambda: False)
+
+
+@pytest.mark.parametrize("compression", ["none", "int4"])
+@pytest.mark.parametrize("event", ["nothing", "no batch", "join", "unused layer", "failed pass", "undeclared passes"])
+def test_hooks_launch_the_buckets_beside_another_communicator(here, cuda, compression, event, monkeypatch):
+    def fail(gradient):
+        raise MemoryError
+
+    def train(script):
+        rounds = script.optimizer.gossip.engine.agreement.reducer.rounds
+        first = script.model[0].weight
+        has_begun = []
+        first.register_hook(lambda _: has_begun.append(rounds.has_begun))
+        for step in range(8):
+            is_odd_one = here.rank == 1 and step in (3, 4)
+            script.optimizer.zero_grad()
+            if is_odd_one and event == "failed pass":
+                early = first.sum()
+                early.register_hook(fail)
+                with pytest.raises(MemoryError):
+                    (early + script.loss(99)).backward()
+                script.optimizer.zero_grad()
+            if event == "undeclared passes":
+                script.loss(99).backward()
+            if not (is_odd_one and event in ("no batch", "join")):
+                used = script.model[:3] if is_odd_one and event == "unused layer" else script.model
+                script.loss(step).backward(inputs=list(used.parameters()))
+            if not (is_odd_one and event == "join"):
+                script.optimizer.step()
+            if event == "join" and step == 4:
+                hvd.join()
+        return has_begun
+
+    script = Script(device="cuda", compression=compression)
+    with monkeypatch.context() as patch:
+        patch.setattr(dist, "is_initialized", lambda: True)
+        patch.setattr(Rounds, "_submit", lambda *_: pytest.fail("a second thread has sent a bucket"))
+        has_begun = train(script)
+    assert has_begun[2] and (has_begun[-1] or event == "failed pass")
+    reference = Script(compression=compression)
+    train(reference)
+    torch.testing.assert_close(script.values(), reference.values(), rtol=0, atol=1e-5)
 
 
 def test_the_order_of_launches_is_not_requested_too_late(cuda, monkeypatch):

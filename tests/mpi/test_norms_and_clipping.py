@@ -38,12 +38,6 @@ def clip_with_norm(script):
     clip_grads_with_norm_(script.model.parameters(), 0.5, total_norm(script))
 
 
-def clip_by_hand(script):
-    factor = (0.5 / (total_norm(script) + 1e-6)).clamp(max=1)
-    for gradient in gradients(script):
-        gradient.mul_(factor)
-
-
 def nothing(script):
     pass
 
@@ -75,9 +69,8 @@ ENDS = {"step": nothing, "clip": clip, "synchronize": lambda script: (script.opt
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 def test_reading_a_norm_changes_no_bit(read, end, declared, op, compression):
     options = {"backward_passes_per_step": declared, "op": getattr(hvd, op), "compression": compression}
-    passes = PASSES + hvd.rank() % 2
-    expected = accumulate(Script(**options), nothing, ENDS[end], passes)
-    assert torch.equal(accumulate(Script(**options), READS[read], ENDS[end], passes), expected)
+    expected = accumulate(Script(**options), nothing, ENDS[end])
+    assert torch.equal(accumulate(Script(**options), READS[read], ENDS[end]), expected)
 
 
 @several_ranks
@@ -92,7 +85,7 @@ def test_reading_a_norm_changes_no_bit_in_an_irregular_step(event):
             for number in range(2):
                 scaler.scale(script.loss(10 * step + number) / 8).backward()
                 read(script)
-            if event.startswith("discard") and (step, hvd.rank()) == (2, 1):
+            if event.startswith("discard") and step == 2:
                 (script.optimizer if event == "discard" else script.model).zero_grad()
             if event == "autograd.grad":
                 torch.autograd.grad(script.loss(99), list(script.model.parameters()))
@@ -172,20 +165,24 @@ def clip_per_sample(script, function, reset):
 def test_clipping_per_sample_is_right_or_refused(function, reset):
     alone = Script(is_alone=True)
     clip_per_sample(alone, function, reset)
+    script = Script()
+    with script.optimizer.no_sync():
+        clip_per_sample(script, function, reset)
+    assert_trained_alike(script, alone, None)
     for declared in (1, PASSES, PASSES + 1):
         script = Script(backward_passes_per_step=declared)
-        # Only the optimizer's `zero_grad` begins a new group of passes.
-        if hvd.size() == 1 or declared > (1 if reset == "optimizer" else PASSES):
+        # Gradients that the model sets to zero in place do not begin a new group of passes.
+        if hvd.size() == 1 or declared > (PASSES if reset == "in place" else 1):
             clip_per_sample(script, function, reset)
             assert_trained_alike(script, alone, None)
         else:
-            with pytest.raises(ValueError, match="as in clipping per sample.*backward_passes_per_step"):
+            with pytest.raises(ValueError, match=r"To clip each sample.*no_sync\(\)"):
                 clip_per_sample(script, function, reset)
             assert torch.equal(script.values(), Script(is_alone=True).values())
 
 
 @several_ranks
-@pytest.mark.parametrize("function", [clip, clip_by_hand])
+@pytest.mark.parametrize("function", [clip, clip_with_norm])
 def test_a_short_first_group_is_refused_once_a_full_one_has_followed(function):
     script = Script(backward_passes_per_step=PASSES)
     accumulate(script, before_step=function, passes=2, steps=[0])
@@ -227,7 +224,7 @@ def test_a_rank_with_a_short_group_clips_the_mean_with_the_others(compression):
 
 
 @several_ranks
-@pytest.mark.parametrize("function", [clip_and_halve, clip_with_norm, clip_by_hand])
+@pytest.mark.parametrize("function", [clip_and_halve, clip_with_norm])
 def test_a_short_last_group_with_other_edits_needs_synchronize(function):
     script, alone = Script(backward_passes_per_step=PASSES), Script(is_alone=True)
     for each, end in ((script, ENDS["synchronize"]), (alone, clip)):
@@ -241,7 +238,7 @@ def test_a_short_last_group_with_other_edits_needs_synchronize(function):
 
 
 @several_ranks
-@pytest.mark.parametrize("function", [clip, clip_with_norm, clip_by_hand])
+@pytest.mark.parametrize("function", [clip, clip_with_norm])
 def test_ranks_with_different_numbers_of_passes_are_named_at_once(function):
     script = Script(backward_passes_per_step=PASSES)
     passes = PASSES - (hvd.rank() == 1)
@@ -274,9 +271,8 @@ def test_a_backward_pass_that_raises_does_not_disturb_the_count(declared):
 
 
 @several_ranks
-def test_clipping_the_mean_after_each_undeclared_pass_is_right_and_warns():
+def test_clipping_the_mean_after_each_undeclared_pass_is_right():
     script, alone = Script(), Script(is_alone=True)
-    with pytest.warns(UserWarning, match="averages several times"):
-        accumulate(script, clip)
+    accumulate(script, clip)
     accumulate(alone, clip)
     assert_trained_alike(script, alone, None)

@@ -2,7 +2,6 @@
 
 import copy
 import logging
-from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -230,19 +229,15 @@ def test_the_mean_gradient_is_clipped_without_synchronize():
     torch.testing.assert_close(train(*distributed(), take_step=clipped_step), in_one_process(take_step=clipped_step))
 
 
-def test_other_edits_are_refused(here):
+def test_other_edits_act_on_the_mean(here):
     def clamped_step(model, optimizer, loss):
         optimizer.zero_grad()
         loss().backward()
         for parameter in model.parameters():
             parameter.grad.clamp_(-0.1, 0.1)
-        with optimizer.skip_synchronize():
-            optimizer.step()
+        optimizer.step()
 
-    model, optimizer = distributed()
-    with pytest.raises(ValueError, match="was edited before it was averaged") if here.size > 1 else nullcontext():
-        train(model, optimizer, take_step=clamped_step)
-    assert_equal_replicas(model)
+    torch.testing.assert_close(train(*distributed(), take_step=clamped_step), in_one_process(take_step=clamped_step))
 
 
 def test_all_ranks_skip_a_step_in_which_one_overflows(here):

@@ -1,40 +1,40 @@
-"""What the ranks do after each possible vote."""
-
-from itertools import product
+"""The mistakes that a vote reveals, and the stamps from which a rank votes."""
 
 import pytest
+import torch
 
-from hvd_gossip.mean_gradients.agreement import Action, Flags, Intent, Tally, decide, may_leave
-
-TALLIES = [Tally(Flags(*bits[2:]), *bits[:2]) for bits in product([False, True], repeat=2 + len(Flags._fields))]
+from hvd_gossip.mean_gradients.stamps import ASSIGNED, REMOVED, Changes, Stamps
+from hvd_gossip.mean_gradients.votes import Flags, Mistake, find_mistake
 
 
 @pytest.mark.parametrize(
-    ("tally", "action"),
+    ("flags", "mistake"),
     [
-        (Tally(), Action.KEEP),
-        (Tally(Flags(holds_mean=True)), Action.KEEP),
-        (Tally(Flags(holds_mean=True), means_differ=True), Action.AVERAGE_EDITS),
-        (Tally(Flags(has_own=True, holds_mean=True), means_differ=True), Action.AVERAGE),
-        (Tally(Flags(holds_mean=True, asks_to_compare=True)), Action.COMPARE),
-        (Tally(Flags(has_own=True, holds_mean=True, asks_to_compare=True)), Action.AVERAGE),
-        (Tally(Flags(has_own=True, has_discarded=True)), Action.AVERAGE),
-        (Tally(Flags(has_own=True), scales_differ=True), Action.UNSCALE),
-        (Tally(Flags(has_own=True, has_discarded=True, holds_mean=True), scales_differ=True), Action.DROP),
+        ("", None),
+        ("holds_mean has_touched", None),
+        ("has_own ends_pass adds_to_mean", None),
+        ("has_own ends_pass has_touched has_discarded", None),
+        ("has_own holds_mean adds_to_mean", None),
+        ("has_own holds_mean ends_pass", Mistake.UNEVEN_PASSES),
+        ("has_own holds_mean has_touched", Mistake.UNEVEN_PASSES),
+        ("holds_mean has_touched has_discarded", Mistake.UNEVEN_DISCARD),
+        ("has_own ends_pass adds_to_mean has_touched has_discarded", Mistake.UNEVEN_DISCARD),
     ],
 )
-def test_a_tally_decides_the_action(tally, action):
-    assert decide(tally) is action
+def test_the_flags_of_all_ranks_show_a_mistake(flags, mistake):
+    assert find_mistake(Flags(**dict.fromkeys(flags.split(), True))) is mistake
 
 
-def test_ranks_step_only_together_and_with_the_same_gradient():
-    final = [tally for tally in TALLIES if may_leave(tally, Intent.STEP)]
-    assert Tally() in final
-    for tally in final:
-        assert not (tally.anyone.is_before_step or tally.scales_differ)
-        assert (decide(tally) is Action.KEEP) != (tally.anyone.has_own or tally.means_differ)
-
-
-def test_only_a_rank_that_reads_leaves_with_a_tentative_mean():
-    tentative = [t for t in TALLIES if t.anyone.reads and t.anyone.is_before_step and decide(t) is Action.AVERAGE]
-    assert {intent for tally in tentative for intent in Intent if may_leave(tally, intent)} == {Intent.READ}
+def test_stamps_tell_writes_from_removed_and_assigned_gradients():
+    parameters = [torch.nn.Parameter(torch.ones(2)) for _ in range(5)]
+    sum(parameters[:4]).sum().backward()
+    stamps = Stamps(parameters)
+    assert stamps.compare() == Changes((0,) * 5)
+    parameters[0].grad.mul_(2).add_(1)
+    parameters[1].grad = None
+    # The new tensor may well get the address of the old one.
+    parameters[2].grad = None
+    parameters[2].grad = torch.ones(2)
+    assert stamps.compare() == Changes((2, REMOVED, ASSIGNED, 0, 0))
+    parameters[0].grad = parameters[3].grad = None
+    assert stamps.compare().are_gone

@@ -34,6 +34,8 @@ __all__ = [
 _threads: WeakSet[ProgressThread] = WeakSet()
 _delegations = 0
 _main = threading.main_thread().ident
+_speaker = _main
+"""The main thread, or the thread of autograd for which it waits."""
 _has_other_callers = False
 
 
@@ -47,6 +49,11 @@ NOT_ALLOWED = "MPI was started without MPI_THREAD_MULTIPLE"
 def is_main_thread() -> bool:
     """Return whether the caller runs in the main thread."""
     return threading.current_thread() is threading.main_thread()
+
+
+def is_in_foreign_thread() -> bool:
+    """Return whether the caller runs in a thread that Python has not started."""
+    return threading.current_thread().name.startswith("Dummy-")
 
 
 def is_allowed() -> bool:
@@ -65,10 +72,27 @@ def check_allowed(needed: bool, what: str = "algorithm 'adpsgd' answers other no
 
 
 @contextmanager
+def standing_in(is_for_main: bool) -> Iterator[None]:
+    """Let the calling thread speak for the main thread. Autograd ends a pass on a GPU in a thread of its own."""
+    global _speaker
+    before = _speaker
+    if is_for_main and is_in_foreign_thread():
+        _speaker = threading.get_ident()
+    try:
+        yield
+    finally:
+        _speaker = before
+
+
+def _speaks_for_main() -> bool:
+    return is_main_thread() or threading.get_ident() == _speaker
+
+
+@contextmanager
 def delegated() -> Iterator[None]:
     """Let the waits of a second thread be those of the main thread, which waits for it inside."""
     global _delegations
-    is_main = is_main_thread()
+    is_main = _speaks_for_main()
     _delegations += is_main
     try:
         with Blocked():
@@ -87,13 +111,13 @@ def note_caller() -> None:
     """Remember whether the user's own threads do operations with other ranks, beside the main one."""
     global _has_other_callers
     MPI.check_not_forked()
-    if threading.get_ident() != _main:
+    if threading.get_ident() not in (_main, _speaker):
         _has_other_callers = True
 
 
 def is_at_rest() -> bool:
     """Return whether this process does nothing with other ranks until the calling thread goes on."""
-    speaks_for_main = is_main_thread() or isinstance(threading.current_thread(), StandIn) or _delegations
+    speaks_for_main = _speaks_for_main() or isinstance(threading.current_thread(), StandIn) or _delegations
     if _has_other_callers or not speaks_for_main:
         return False
     return are_others_resting()

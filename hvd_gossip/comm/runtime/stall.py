@@ -65,8 +65,8 @@ MAX_RELAYS = 4
 SHOWN_RANKS = 8
 """The most ranks that a message names."""
 SKIPPING = (
-    " To skip a batch on some ranks only, call optimizer.synchronize() and optimizer.zero_grad(), and then still call "
-    "optimizer.step() and run the rest of the loop."
+    " To skip a batch on some ranks only, leave out its backward pass, or run that inside optimizer.no_sync() and call "
+    "optimizer.zero_grad(). Then still call optimizer.step(), and run the rest of the loop."
 )
 
 

@@ -56,6 +56,7 @@ __all__ = [
     "has_groups",
     "has_launch_order",
     "is_only_group",
+    "is_only_own_group",
     "keep_launch_order",
     "missing_support",
     "nccl_host",
@@ -83,6 +84,11 @@ _on_gpus: weakref.WeakSet[TorchGroup] = weakref.WeakSet()
 def is_only_group(group: TorchGroup) -> bool:
     """Return whether no other communicator of NCCL can be in use at the same time as a group."""
     return group.blocks_host or (len(_on_gpus) == 1 and not dist.is_initialized())
+
+
+def is_only_own_group(group: TorchGroup) -> bool:
+    """Return whether a group is this package's only one of NCCL. The script may have others."""
+    return not group.blocks_host and len(_on_gpus) == 1
 
 
 def has_groups() -> bool:

@@ -1,4 +1,4 @@
-"""The backward passes between two steps, counted and refused as Horovod does, and what became of their gradients."""
+"""The backward passes between two steps: which of them is the last one, and which ones Horovod would refuse."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.stall import SKIPPING
-from hvd_gossip.mean_gradients.agreement import Clipping, Intent
 from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.votes import Clipping
 from hvd_gossip.torch.engine.gradient_warnings import GradientWarnings
 from hvd_gossip.torch.engine.short_group import ShortGroup
 from hvd_gossip.utils import accelerator
@@ -40,8 +40,8 @@ class Stage(Enum):
 
     OWN = auto()
     """They are those of this rank."""
-    READ = auto()
-    """They were averaged only for the sake of a norm."""
+    AVERAGED = auto()
+    """A backward pass has ended with their mean."""
     SYNCHRONIZED = auto()
     """The script has averaged them; a step outside `skip_synchronize` does so again, as Horovod's does."""
     FINAL = auto()
@@ -51,8 +51,11 @@ class Stage(Enum):
 
 
 class Listener(Protocol):
+    def note_pass(self) -> None: ...
     def before_backward(self) -> Receiver | None: ...
     def after_backward(self) -> None: ...
+    def discard_gradients(self) -> None: ...
+    def take_back_sum(self) -> None: ...
 
 
 class BackwardPasses:
@@ -65,16 +68,16 @@ class BackwardPasses:
     Attributes:
         stage: The stage of the gradients. Each backward pass makes them this rank's own again.
         skips_synchronize: Whether the script is inside `skip_synchronize`.
+        is_local: Whether the script is inside `no_sync`.
         is_strict: Whether extra passes and discarded gradients raise an error.
         allows_discarding: Whether gradients may be discarded although `is_strict` is set.
         is_lenient: Whether both are accepted although `is_strict` is set.
-        clips_mean: Whether PyTorch's functions for norms and clipping average the gradients first.
+        ends_with_mean: Whether the last declared pass ends with the mean, and PyTorch's clipping takes it if none has.
         is_shared: Whether several ranks step with the same gradient.
         warnings: Warns about what the script does to shared gradients.
         is_unused: Whether no step has followed the last backward pass.
         skipped: An upper bound on the number of earlier gradients that no step has followed.
         count: The total number of passes so far.
-        has_seen_step: Whether the gradients of the last step came from a backward pass, and not from the script.
         clipping: The last clipping for the next step, unless `synchronize` was called before it.
         is_captured: Whether a pass is part of a CUDA graph. Its replays count as gradients from the script.
     """
@@ -85,15 +88,15 @@ class BackwardPasses:
         self._receiver: Receiver | None = None
         self.stage = Stage.OWN
         self.skips_synchronize = False
+        self.is_local = False
         self.is_strict = True
         self.allows_discarding = False
         self.is_lenient = False
         self._takes_mean = False
-        self.clips_mean = False
+        self.ends_with_mean = False
         self.is_shared = False
         self.warnings = GradientWarnings()
         self._is_in_step = False
-        self.has_seen_step = False
         self.is_captured = False
         self.clipping: Clipping | None = None
         self._short_group: ShortGroup | None = None
@@ -104,6 +107,7 @@ class BackwardPasses:
         self._counts: Counter[int] = Counter()
         self._in_this_pass: dict[int, Tensor] = {}
         self._finished = 0
+        self._local_passes = 0
         self._is_superseded = False
         self._parameters: list[Tensor] = []
         self._captured_gradients: list[tuple[Tensor, Tensor | None]] = []
@@ -115,8 +119,8 @@ class BackwardPasses:
     def follow(self, method: Algorithm) -> None:
         """Hold the script to the rules of a method."""
         self.is_shared = has_equal_replicas(method)
-        self.clips_mean = self.is_shared and isinstance(method, MeanGradients)
-        self.is_lenient = self.clips_mean
+        self.ends_with_mean = self.is_shared and isinstance(method, MeanGradients)
+        self.is_lenient = self.ends_with_mean
         self._takes_mean = isinstance(method, MeanGradients)
 
     def watch(self, parameters: Sequence[Tensor]) -> None:
@@ -147,7 +151,7 @@ class BackwardPasses:
             if passes is None:
                 return
             with nullcontext() if is_dynamo_compiling() else passes._lock:
-                is_extra = key in passes._counts and passes._counts[key] >= passes.allowed
+                is_extra = key in passes._counts and passes._counts[key] >= passes.allowed and not passes.is_local
                 # A pass that raises an exception never ends, so only its id tells that another pass has begun.
                 is_new = is_dynamo_compiling() or not passes._in_this_pass or backward_id() > passes._backward_id
                 if is_new and not passes._begin_pass(key, parameter, is_extra):
@@ -170,9 +174,11 @@ class BackwardPasses:
             return False
         if is_extra and not self.is_lenient:
             self._check_extra_pass()
-        self._receiver = listener.before_backward() if is_eager and (listener := self._listener()) else None
+        listener = self._listener()
         if is_first:
             self._captured_gradients = []
+            if is_eager and listener and self.ends_with_mean and self._were_removed(key):
+                listener.discard_gradients()
             # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
             self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
             self.is_unused = True
@@ -181,16 +187,25 @@ class BackwardPasses:
             if not self._is_in_step:
                 self.warnings.note_pass()
             self.stage = Stage.OWN
-            # Compiled autograd runs no callback at the end of a pass.
-            if not is_eager or not is_in_backward():
-                self._counts[key] += 1
-                if self._receiver is not None:
-                    self._receiver(key)
-                return False
+        self._receiver = None
+        if is_eager and listener:
+            listener.note_pass()
+            self._receiver = None if self.is_local else listener.before_backward()
+        # Compiled autograd runs no callback at the end of a pass.
+        if is_first and not (is_eager and is_in_backward()):
+            self._counts[key] += 1
+            if self._receiver is not None:
+                self._receiver(key)
+            return False
         if is_eager:
             self._backward_id = backward_id()
             call_after_backward(self._end_pass)
         return True
+
+    def _were_removed(self, key: int) -> bool:
+        """Return whether `model.zero_grad()` has removed the gradients so far. One parameter has a new one already."""
+        others = self._counts.keys() - {key}
+        return bool(others) and all(p.grad is None for p in self._parameters if id(p) in others)
 
     def check_cuda_graphs(self, overlaps: bool) -> None:
         """Refuse a step inside a CUDA graph, and captured passes if the averages overlap with computation."""
@@ -230,12 +245,13 @@ class BackwardPasses:
             return
         self._backward_id = -1
         parameters = list(self._in_this_pass.values())
-        self._counts.update(self._in_this_pass.keys())
+        # Horovod's limit does not count local passes.
+        self._counts.update(dict.fromkeys(self._in_this_pass, 0) if self.is_local else self._in_this_pass.keys())
+        self._local_passes += self.is_local
         self._in_this_pass.clear()
         self._receiver = None
         self._finished += 1
-        # The engine of the mean gradient has its own check for edits.
-        self.warnings.watch(parameters if self.is_shared and not self.clips_mean else ())
+        self.warnings.watch(parameters if self.is_shared and not (self.ends_with_mean or self.is_local) else ())
         if listener := self._listener():
             listener.after_backward()
 
@@ -256,8 +272,18 @@ class BackwardPasses:
 
     @property
     def are_incomplete(self) -> bool:
-        """Whether the script has declared several backward passes per step, and has not run all of them."""
-        return self.allowed > 1 and self._passes < self.allowed
+        """Whether the script is inside `no_sync`, or has declared several passes per step and not run all of them."""
+        return self.is_local or (self.allowed > 1 and self._passes < self.allowed)
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the pass that is running completes the declared passes, or comes after them."""
+        return not self.is_local and self._passes + 1 >= self.allowed
+
+    @property
+    def outside_no_sync(self) -> int:
+        """The number of passes that this step is expected to run outside `no_sync`."""
+        return max(1, self.allowed - self._local_passes)
 
     @property
     def _passes(self) -> int:
@@ -269,12 +295,16 @@ class BackwardPasses:
         """Whether a newer optimizer has been made for some of the parameters."""
         return self._is_superseded
 
+    def take_back_sums(self) -> None:
+        """Let the newer optimizers of these parameters give up a sum over the ranks, which this one takes itself."""
+        for key in self._hooks if self._is_superseded else ():
+            if (watcher := _watchers.get(key, self)) is not self and (listener := watcher._listener()):
+                listener.take_back_sum()
+
     @property
-    def await_mean(self) -> bool:
-        """Whether clipping has to average first: the gradients are not final, and their step is still to come."""
-        if not self.clips_mean or self._is_superseded or self.stage not in (Stage.OWN, Stage.READ):
-            return False
-        return self._passes > 0 or self.is_captured or not self.has_seen_step
+    def clips_own(self) -> bool:
+        """Whether PyTorch's clipping acts on this rank's own gradients, although the step uses their mean."""
+        return self.is_local or (self.are_incomplete and self.stage not in (Stage.SYNCHRONIZED, Stage.FINAL))
 
     @property
     def progress(self) -> str:
@@ -302,17 +332,17 @@ class BackwardPasses:
             self.warnings.forget_local_clipping()
             group.repeat()
 
-    def note_mean(self, intent: Intent) -> None:
-        """Note that the gradients have been averaged before the step."""
-        if intent is Intent.READ:
-            self._forget_counts()
-            self.stage = Stage.READ
-        elif intent is Intent.CLIP:
+    def note_synchronized(self) -> None:
+        """Note that the script has asked for the mean."""
+        if self.stage is not Stage.FINAL:
+            self.reset(Stage.SYNCHRONIZED)
+
+    def note_clipped_mean(self) -> None:
+        """Note that the script clips the mean."""
+        if self.stage not in (Stage.SYNCHRONIZED, Stage.FINAL):
             self.clipping = Clipping(self._passes, is_mean=True)
             self.reset(Stage.FINAL)
-            self.warnings.note_use_of_mean()
-        else:
-            self.reset(Stage.SYNCHRONIZED)
+            self.warnings.note_clipped_mean(self._parameters)
 
     def warn_if_averaged_twice(self) -> None:
         """As in Horovod, let a step outside `skip_synchronize` average again after `synchronize`."""
@@ -337,7 +367,8 @@ class BackwardPasses:
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        if self._counts and self.is_strict and not (self.allows_discarding or self._takes_mean or self._is_in_step):
+        is_allowed = not self.is_strict or self.allows_discarding or self._takes_mean or self._is_in_step
+        if any(self._counts.values()) and not is_allowed:
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "
                 "optimizer.synchronize(): call one of them first; if the loss is for another optimizer, as in a GAN, "
@@ -346,11 +377,7 @@ class BackwardPasses:
         self.reset()
         self._captured_gradients = []
         self.clipping = None
-        if self.stage is Stage.READ:
-            self.stage = Stage.OWN
-            self.warnings.note_use_of_mean()
-        elif self.stage is not Stage.OWN:
-            self.stage = Stage.DISCARDED
+        self.stage = Stage.OWN if self.stage in (Stage.OWN, Stage.AVERAGED) else Stage.DISCARDED
 
     def reset(self, stage: Stage | None = None) -> None:
         """Begin to count anew, at another stage if one is given."""
@@ -358,6 +385,7 @@ class BackwardPasses:
         self._in_this_pass.clear()
         self._receiver = None
         self._finished = 0
+        self._local_passes = 0
         self._short_group = None
         stall.monitor.fact = ""
         self.warnings.watch(())
@@ -393,23 +421,16 @@ class BackwardPasses:
         """Take a step inside, whose closure may compute gradients as often as it likes."""
         was_in_step = self._is_in_step
         self._is_in_step = True
-        if self.warnings.has_clipped_by_hand():
-            if self.stage is Stage.READ:
-                self.warnings.expects_mean = True
-                self.clipping = Clipping(self._passes, is_mean=True)
-            elif self.stage is Stage.OWN:
-                self.note_local_clipping()
         try:
             yield
         finally:
             self._is_in_step = was_in_step
-            self.has_seen_step = self.is_unused
             self.is_unused = False
             self.clipping = None
             self.reset(Stage.OWN)
             if not was_in_step:
                 self._restore_captured_gradients()
-        if self.clips_mean:
+        if self.ends_with_mean:
             self.warnings.end_step()
 
 

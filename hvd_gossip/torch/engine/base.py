@@ -22,11 +22,12 @@ from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.headers import Guard
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.votes import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
+from hvd_gossip.torch.engine.meetings import Meetings
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 
@@ -44,6 +45,7 @@ class Owner(Protocol):
     mixers: MixerBuilder
     parameters: OptimizerParameters
     backward_passes: BackwardPasses
+    meetings: Meetings
     observers: list[Callable[[], None]]
     needs_closure: bool
     scale: int
@@ -122,8 +124,8 @@ class Engine(ABC):
         """Take a step and count it. Return the result of the update."""
 
     @abstractmethod
-    def synchronize(self, call: Call) -> bool:
-        """Average the gradients before the step. Return False instead if they have to be unscaled first."""
+    def synchronize(self, call: Call) -> None:
+        """Average the gradients before the step."""
 
     @abstractmethod
     def set_schedule(self, schedule: Schedule) -> None:
@@ -158,8 +160,11 @@ class Engine(ABC):
 
     # Events between two steps. An engine ignores those that do not concern it.
 
+    def note_pass(self) -> None:
+        """Note that a backward pass of this rank has given its first gradient."""
+
     def before_backward(self) -> Receiver | None:
-        """Note that a backward pass of this rank begins. Return the function that takes its gradients, if any."""
+        """Return the function that takes the gradients of a pass outside `no_sync`, if there is one."""
         return None
 
     def after_backward(self) -> None:
@@ -170,6 +175,27 @@ class Engine(ABC):
 
     def discard(self) -> None:
         """Note that this rank resets its gradients."""
+
+    def has_mean(self, only_reads: bool = False) -> bool:
+        """Return whether the gradients are a mean that has been taken before the step, or that the last step has left.
+
+        The latter counts only for a script that `only_reads`, since a write through `data` leaves no trace.
+        """
+        return False
+
+    def reading_gradients(self) -> AbstractContextManager[None]:
+        """Return a context whose writes to the gradients do not count, because they change no value."""
+        return nullcontext()
+
+    def take_back_sum(self) -> None:
+        """Turn a sum over the ranks that has been taken before the step into this rank's share of it."""
+
+    def hide_mean(self) -> bool:
+        """Prepare to step for other ranks. Return whether the gradients are a mean that these ranks hold too."""
+        return False
+
+    def show_hidden_mean(self) -> None:
+        """Put that mean in place of the gradients, which have been set aside."""
 
     def can_start_early(self) -> bool:
         """Return whether a forward pass may begin the next step."""

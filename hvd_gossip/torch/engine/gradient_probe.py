@@ -90,6 +90,8 @@ class GradientProbe:
     def clips_whole_gradient(self) -> bool:
         """Note a call that clips, and return whether it follows the last backward pass of the step."""
         passes = self._passes
+        if passes.is_local:
+            return False
         is_early = passes.are_incomplete and passes.stage is Stage.OWN
         # A script that has clipped only full groups clips early only for a short one, as at the end of an epoch.
         if is_early and self._full_group != passes.allowed:

@@ -2,35 +2,65 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 
 import torch.distributed as dist
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.stall import rank_list
-from hvd_gossip.mean_gradients.agreement import Clipping, Mistakes
-from hvd_gossip.utils.torch_internals import find_data_parallel, has_averaged, version_of
+from hvd_gossip.mean_gradients.stamps import REMOVED, Stamps
+from hvd_gossip.mean_gradients.votes import Clipping, Mistake
+from hvd_gossip.utils.torch_internals import find_data_parallel, has_averaged
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["GradientWarnings", "describe_mistake", "have_changed", "versions_of"]
+__all__ = [
+    "MISTAKES",
+    "OWN_NORM",
+    "SCALES_DIFFER",
+    "SHORT_GROUP",
+    "UNDECLARED",
+    "USED_AS_OWN",
+    "GradientWarnings",
+    "describe_uneven_clipping",
+]
 
-Versions = list[tuple[Tensor, int, int]]
+SIGNS = 1024
+"""The number of entries of each gradient by which a replaced mean is recognized."""
 
-REMEDIES = (
-    "To edit the mean, call optimizer.synchronize() first. To edit each rank's own gradient, set "
-    "backward_passes_per_step above the number of backward passes."
+MISTAKES = {
+    Mistake.UNEVEN_PASSES: (
+        "Some ranks have run a further backward pass, while others have gone on with the mean of the last one. Run a "
+        "pass that only some ranks run inside `with optimizer.no_sync():`, and skip a step on all ranks or on none."
+    ),
+    Mistake.UNEVEN_DISCARD: (
+        "Some ranks have discarded the mean gradient, and others have kept it. Decide by the mean, which is the same "
+        "on all ranks, or run a pass that a rank may discard alone inside `with optimizer.no_sync():`."
+    ),
+    Mistake.UNEVEN_EDIT: (
+        "The ranks have edited the mean gradient differently. To edit each rank's own gradient, run the backward pass "
+        "inside `with optimizer.no_sync():`. If a rank may have run fewer passes than backward_passes_per_step, call "
+        "optimizer.synchronize() before the edit."
+    ),
+}
+UNDECLARED = (
+    "Several backward passes of a step each average the gradients. To send them only once, pass their number as "
+    "backward_passes_per_step, or run all but the last one inside `with optimizer.no_sync():`."
+)
+OWN_NORM = (
+    "clip_grads_with_norm_ would clip each rank's own gradients, because no backward pass has averaged them. Call "
+    "optimizer.synchronize() before you take their norm, or clip inside `with optimizer.no_sync():`."
+)
+SCALES_DIFFER = (
+    "The ranks have different loss scales, as they may after hvd.join(). All skip this update, and continue from the "
+    "smallest scale."
 )
 EDITED = (
     "The gradients were changed before they were averaged. To change or clip the mean, call optimizer.synchronize() "
     "first, and then step with `with optimizer.skip_synchronize(): optimizer.step()`."
 )
 USED_AS_OWN = (
-    "PyTorch's functions for norms and clipping have replaced the gradients by their mean over all ranks, but the "
-    f"script uses them as if they were its own, as in clipping per sample. {REMEDIES}"
-)
-REPEATED = (
-    "The script clips the mean gradient and then runs more backward passes, so each step averages several times. To "
-    "clip only the accumulated mean, clip once, after the last pass."
+    "Each backward pass has replaced the gradients by their mean over all ranks, but the script clips them as if they "
+    "were its own. To clip each sample, run these passes and their clipping inside `with optimizer.no_sync():`."
 )
 TWICE = (
     "DistributedDataParallel and DistributedOptimizer both average these parameters, so every step waits for all ranks "
@@ -43,24 +73,8 @@ SHORT_GROUP = (
 )
 
 
-def describe_mistake(mistakes: Mistakes, names: Mapping[int, str]) -> str | None:
-    """Return the error message of a step, if it has one. `names` has the parameters' names by id."""
-    if mistakes.uneven_clipping:
-        return describe_uneven_clipping(mistakes.uneven_clipping)
-    if mistakes.has_short_group:
-        return SHORT_GROUP
-    if mistakes.uses_mean_as_own:
-        return USED_AS_OWN
-    if mistakes.edited is None:
-        return None
-    name = names.get(id(mistakes.edited), "a parameter")
-    return (
-        f"The gradient of {name} was edited before it was averaged, and not by the same factors or terms on all ranks. "
-        f"{REMEDIES}"
-    )
-
-
 def describe_uneven_clipping(by_rank: Sequence[Clipping | None]) -> str:
+    """Return the error message of a step in which only some ranks have clipped the mean."""
     parts = []
     for kind in sorted(set(filter(None, by_rank))):
         ranks = [rank for rank, own in enumerate(by_rank) if own == kind]
@@ -78,16 +92,18 @@ class GradientWarnings:
     Attributes:
         expects_mean: whether the script has clipped the mean in an earlier step.
         clips_only_mean: whether the last step that clipped has clipped nothing else.
+        has_data_parallel: whether a DistributedDataParallel averages the gradients too.
     """
 
     def __init__(self) -> None:
         self.expects_mean = False
         self.clips_only_mean = False
+        self.has_data_parallel = False
         self._given: set[str] = set()
-        self._versions: Versions = []
+        self._stamps = Stamps(())
         self._local_clips: set[int] = set()
         self._has_clipped_short_group = False
-        self._read: Versions = []
+        self._clipped: list[tuple[Tensor, Tensor]] = []
         self._has_used_mean = False
         self._repeats = False
         self._has_repeated = True
@@ -98,35 +114,22 @@ class GradientWarnings:
             self._given.add(message)
             warn_user(message)
 
-    def warn_of_data_parallel(self, parameters: Sequence[Tensor], size: int) -> None:
-        """Warn if DistributedDataParallel has averaged over so many ranks. Over fewer, it may be meant to."""
+    def look_for_data_parallel(self, parameters: Sequence[Tensor], size: int, warns: bool) -> None:
+        """Look for a DistributedDataParallel that has averaged. Over fewer ranks than ours, it may be meant to."""
         if size > 1 and parameters and dist.is_available() and dist.is_initialized():
-            models = find_data_parallel(parameters[0])
-            if any(has_averaged(model) and model.process_group.size() >= size for model in models):
+            models = list(filter(has_averaged, find_data_parallel(parameters[0])))
+            self.has_data_parallel = bool(models)
+            if warns and any(model.process_group.size() >= size for model in models):
                 self.warn(TWICE)
 
-    def watch(self, parameters: Iterable[Tensor]) -> None:
+    def watch(self, parameters: Sequence[Tensor]) -> None:
         """Remember the gradients of these parameters, and of no others."""
-        self._versions = versions_of(parameters)
+        self._stamps = Stamps(parameters)
 
     def warn_if_changed(self) -> None:
         """Warn if one of them was replaced, or PyTorch has counted a write to it."""
-        if have_changed(self._versions):
+        if set(self._stamps.compare().writes) - {0, REMOVED}:
             self.warn(EDITED)
-
-    def note_norm(self, parameters: Iterable[Tensor]) -> None:
-        """Note that the script has read a norm, with which it may clip by hand."""
-        self._read = self._read or versions_of(parameters)
-
-    def forget_norm(self) -> None:
-        """Do not take later changes of the gradients for clipping."""
-        self._read = []
-
-    def has_clipped_by_hand(self) -> bool:
-        """Return whether the gradients have changed since a norm was read after the last backward pass."""
-        read = self._read
-        self.forget_norm()
-        return have_changed(read)
 
     def note_local_clipping(self, backward_pass: int) -> None:
         """Note that the script clips its own gradients after the pass with this number."""
@@ -141,15 +144,22 @@ class GradientWarnings:
         """Whether the script has clipped its own gradients in this step."""
         return bool(self._local_clips)
 
-    def note_use_of_mean(self) -> None:
-        """Note that the script clips, edits or discards a mean that it has not asked for."""
+    def note_clipped_mean(self, parameters: Sequence[Tensor]) -> None:
+        """Note that the script clips the mean gradient of some parameters."""
         self._has_used_mean = True
         self._repeats |= bool(self._local_clips)
+        if self.repeats_clipping:
+            self._clipped = [(p, first_signs(p.grad)) for p in parameters if p.grad is not None]
 
     def note_pass(self) -> None:
         """Note that a backward pass begins between two steps."""
         self._repeats |= self._has_used_mean
-        self.forget_norm()
+        self._clipped = []
+
+    def has_replaced_mean(self) -> bool:
+        """Return whether the script has clipped several means, and then put another gradient in place of the last."""
+        # Clipping per sample ends with a sum of the clipped gradients. Scaling and masking never change a sign.
+        return any(p.grad is not None and (first_signs(p.grad) * signs < 0).any() for p, signs in self._clipped)
 
     @property
     def repeats_clipping(self) -> bool:
@@ -168,32 +178,22 @@ class GradientWarnings:
         return len(self._local_clips) == 1 and not self._has_used_mean
 
     def end_step(self) -> None:
-        """Warn about the clipping of this step."""
-        is_habit = self.repeats_clipping
+        """Remember the clipping of this step."""
         self.expects_mean |= self._has_used_mean
         self.clips_only_mean = (self.clips_only_mean or self._has_used_mean) and not self._local_clips
         has_clipped_short_group = self._has_clipped_short_group or self._clips_locally
         self._has_repeated = self._repeats
         self.forget_clipping()
         self._has_clipped_short_group = has_clipped_short_group
-        if is_habit:
-            self.warn(REPEATED)
 
     def forget_clipping(self) -> None:
         """Let the clipping so far cause no further error."""
         self._has_clipped_short_group = False
         self._repeats = False
         self._has_used_mean = False
+        self._clipped = []
         self._local_clips.clear()
 
 
-def versions_of(parameters: Iterable[Tensor]) -> Versions:
-    """Return what `have_changed` compares the gradients with."""
-    return [(p, id(gradient), version_of(gradient)) for p in parameters if (gradient := p.grad) is not None]
-
-
-def have_changed(versions: Versions) -> bool:
-    """Return whether a gradient was replaced, or PyTorch has counted a write to it."""
-    before = [entry for entry in versions if entry[0].grad is not None]
-    after = versions_of([entry[0] for entry in before])
-    return [entry[1:] for entry in before] != [entry[1:] for entry in after]
+def first_signs(gradient: Tensor) -> Tensor:
+    return gradient.detach().to_dense().flatten()[:SIGNS].real.sign()

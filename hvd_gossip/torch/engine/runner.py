@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property, partial
 from operator import attrgetter
 from typing import Any, ClassVar
@@ -25,13 +26,14 @@ from hvd_gossip.comm.collectives.process_set import coordinator_of, global_proce
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.comm.transport.maxima import WorldMaxima
-from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.votes import Call, Occasion
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
+from hvd_gossip.torch.engine.meetings import Meetings
 from hvd_gossip.torch.engine.methods import Methods
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.non_finite import FiniteCheck
@@ -39,6 +41,7 @@ from hvd_gossip.torch.engine.pairing import check_unnamed
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.replica_copy import LoadedReplica
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.utils.autocast import without_autocast
 from hvd_gossip.utils.timer import Blocked, timer
 
 __all__ = ["OptimizerRunner"]
@@ -61,6 +64,7 @@ class OptimizerRunner:
 
     Attributes:
         methods: chooses the method and its engine.
+        meetings: counts the means that are taken before a step.
         monitor: compares the times of the ranks' steps.
         graph_progress: checks that an adaptive graph can advance.
         epoch: the epoch that this rank has set. The engine's `epoch` is that of the graph in use.
@@ -110,6 +114,7 @@ class OptimizerRunner:
         self._replica = LoadedReplica()
         self.parameters = OptimizerParameters(optimizer, names, self._world)
         self.backward_passes = BackwardPasses(passes, self)
+        self.meetings = Meetings(self)
         self.methods = Methods(weakref.proxy(self), request, self.engine_subclasses)
         self.select_parameters()
         self.methods.open()
@@ -157,6 +162,11 @@ class OptimizerRunner:
         self.backward_passes.remember_captured_gradients()
         announce_step(self._number, self.step_count + 1)
         self._has_begun_step = True
+        self.backward_passes.take_back_sums()
+        self._follow_script()
+
+    def _follow_script(self) -> None:
+        """Prepare an exchange of the next step, on all ranks together."""
         self.before_step(self.user_optimizer)
         self.engine.finish()
         self.methods.begin_step()
@@ -174,8 +184,8 @@ class OptimizerRunner:
         if self.algorithm.centralized:
             self._replica.merge(self._world, self.optimizer, self.parameters.tensors)
         self.awaits_first_step = False
-        if self._world.rank == 0:
-            self.backward_passes.warnings.warn_of_data_parallel(self.parameters.tensors, self._world.size)
+        warnings = self.backward_passes.warnings
+        warnings.look_for_data_parallel(self.parameters.tensors, self._world.size, warns=self._world.rank == 0)
 
     @torch.no_grad()
     def start(self) -> None:
@@ -197,8 +207,12 @@ class OptimizerRunner:
 
     # Gradients
 
+    def note_pass(self) -> None:
+        """Note that a backward pass begins."""
+        self.engine.note_pass()
+
     def before_backward(self) -> Receiver | None:
-        """Note that a backward pass begins. Return the function that takes its gradients, if the engine needs them."""
+        """Return the function that takes the gradients of a pass outside `no_sync`, if the engine needs them."""
         return self.engine.before_backward()
 
     def after_backward(self) -> None:
@@ -214,27 +228,59 @@ class OptimizerRunner:
             self.engine.after_backward()
         elif self.method.has_feedback or self.method.may_delay:
             self.gradient_probe.take_loss()
+        if self.backward_passes.ends_with_mean and not self.backward_passes.are_incomplete and not self.is_shut_down:
+            self.meetings.meet_after_backward()
+
+    def end_last_pass(self) -> None:
+        """Take the mean with which the last declared pass ends."""
+        self.take_mean(Call("backward", Occasion.PASS))
+        if self.backward_passes.ends_with_mean:
+            self.backward_passes.stage = Stage.AVERAGED
+
+    def take_mean(self, call: Call, only_reads: bool = False) -> None:
+        """Average gradients that are still local, for a method whose last backward pass ends with the mean."""
+        self._world.check_in_use()
+        if self.engine.has_mean(only_reads):
+            return
+        self.backward_passes.check_cuda_graphs(self.mixers.overlaps)
+        self.backward_passes.remember_captured_gradients()
+        self.backward_passes.take_back_sums()
+        self._meet(call)
+
+    def _meet(self, call: Call) -> None:
+        with torch.no_grad(), without_autocast(), Blocked():
+            self.meetings.announce()
+            self._follow_script()
+            # Another rank may have loaded the state of another method.
+            if self.backward_passes.ends_with_mean:
+                self.engine.synchronize(call)
+
+    def take_back_sum(self) -> None:
+        """Leave the sum over the ranks to an older optimizer of the same parameters."""
+        self.engine.take_back_sum()
 
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:
         """Do what comes before this rank's gradients are used, or are exchanged and enter an algorithm's state."""
         if self.warns_of_nan:
             self._finite_check.begin(are_exchanged, state)
 
-    def synchronize(self, call: Call | None = None) -> None:
+    def synchronize(self) -> None:
         """Average the gradients now, if ranks step with their mean.
 
         Other algorithms leave gradients to the step, when they are unscaled and clipped, and certain to be used.
         """
         self._world.check_in_use()
-        if self.backward_passes.stage is Stage.FINAL:
-            return
-        call = call or Call()
-        if self.shares_gradients:
-            with torch.no_grad(), Blocked():
-                self.begin_step()
-                if not self.engine.synchronize(call):
-                    return
-        self.backward_passes.note_mean(call.intent)
+        passes = self.backward_passes
+        if passes.ends_with_mean:
+            self.take_mean(Call())
+        elif self.shares_gradients and passes.stage is not Stage.FINAL:
+            self._synchronize_in_step()
+        passes.note_synchronized()
+
+    def _synchronize_in_step(self) -> None:
+        with torch.no_grad(), Blocked():
+            self.begin_step()
+            self.engine.synchronize(Call())
 
     def synchronize_once(self) -> None:
         """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""
@@ -261,6 +307,7 @@ class OptimizerRunner:
         """Let this rank take the others' steps after it has joined. Call this once all ranks have their runner."""
         if self.awaits_first_step:
             self._number = register_steps(self, self.joining_ranks)
+            self.meetings.register_for_join(self.joining_ranks)
 
     def finish_steps_of_others(self) -> None:
         """Before `set_graph`, take the steps that ranks with more data have yet to take on the old graph."""
@@ -273,17 +320,35 @@ class OptimizerRunner:
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks. What is left of an incomplete accumulation stays as it is."""
-        self.engine.discard()
-        parameters = parameters_of(self.optimizer)
-        gradients = [parameter.grad for parameter in parameters]
         self.idle_steps += 1
-        self.is_idle = True
-        with self.backward_passes.set_aside():
-            self.user_optimizer.zero_grad()
+        with self._idling(is_step=True):
             self.user_optimizer.step()
-        self.is_idle = False
-        for parameter, gradient in zip(parameters, gradients, strict=True):
-            parameter.grad = gradient
+
+    def attend_meeting(self) -> None:
+        """Take part in a mean that other ranks take before their step."""
+        with self._idling(is_step=False):
+            self._meet(Call("hvd.join", Occasion.IDLE))
+
+    @contextmanager
+    def _idling(self, is_step: bool) -> Iterator[None]:
+        """Set this rank's own gradients aside. A mean that all ranks hold shares the fate of their gradients."""
+        parameters = parameters_of(self.user_optimizer)
+        # The replays of a CUDA graph write no other tensors than these.
+        is_mean = self.engine.hide_mean() and not self.backward_passes.is_captured
+        gradients = [None if is_mean else parameter.grad for parameter in parameters]
+        self.is_idle = True
+        try:
+            with self.backward_passes.set_aside():
+                for parameter in parameters:
+                    parameter.grad = None
+                self.user_optimizer.zero_grad()
+                self.engine.show_hidden_mean()
+                yield
+        finally:
+            self.is_idle = False
+        if is_step or any(gradient is not None for gradient in gradients):
+            for parameter, gradient in zip(parameters, gradients, strict=True):
+                parameter.grad = gradient
 
     @property
     def skipped_steps(self) -> int:

@@ -10,8 +10,7 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.tentative import copy_gradients
-from hvd_gossip.torch.engine.gradient_warnings import have_changed, versions_of
+from hvd_gossip.mean_gradients.stamps import Stamps, copy_gradients
 
 __all__ = ["ShortGroup"]
 
@@ -22,22 +21,22 @@ class ShortGroup:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self._gradients = copy_gradients(parameters)
-        self._versions = versions_of(parameters)
+        self._stamps = Stamps(parameters)
         self._calls: list[Callable[[], object]] = []
         self._has_other_edits = False
 
     def clip[T](self, local: Callable[[], T], again: Callable[[], object]) -> T:
         """Clip the rank's own gradients, and remember the function that repeats this."""
-        self._has_other_edits |= have_changed(self._versions)
+        self._has_other_edits |= self._stamps.have_changed
         result = local()
-        self._versions = versions_of(self._parameters)
+        self._stamps = Stamps(self._parameters)
         self._calls.append(again)
         return result
 
     @property
     def can_repeat(self) -> bool:
         """Whether nothing but these calls has changed the gradients."""
-        return not (self._has_other_edits or have_changed(self._versions))
+        return not (self._has_other_edits or self._stamps.have_changed)
 
     def repeat(self) -> None:
         """Make all calls again on the unclipped gradients."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hvd_gossip.comm.collectives.joined_steps import announce_step, tentative_step
-from hvd_gossip.mean_gradients.agreement import Call
+from hvd_gossip.mean_gradients.votes import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.base import Closure, Update
 from hvd_gossip.torch.engine.gradient_probe import Clip
@@ -36,9 +36,13 @@ class SurvivingRunner(OptimizerRunner):
         with tentative_step(self._number, self.step_count + 1):
             super().start()
 
-    def synchronize(self, call: Call | None = None) -> None:
+    def _synchronize_in_step(self) -> None:
         with tentative_step(self._number, self.step_count + 1):
-            super().synchronize(call)
+            super()._synchronize_in_step()
+
+    def _meet(self, call: Call) -> None:
+        if self.step_count >= self.rejoin_step:
+            super()._meet(call)
 
     def clip_together(self, clip: Clip) -> None:
         with tentative_step(self._number, self.step_count + 1):
@@ -62,12 +66,12 @@ class SurvivingRunner(OptimizerRunner):
         recovery.repair()
         return result
 
-    def begin_step(self) -> None:
+    def _follow_script(self) -> None:
         self.mixer.is_alone = self.step_count < self.rejoin_step
         if self.rejoin_step and not self.mixer.is_alone:
             self.rejoin_step = 0
             self.engine.reset_state()
-        super().begin_step()
+        super()._follow_script()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         has_caught_up = self.step_count >= self.rejoin_step

@@ -20,9 +20,9 @@ from hvd_gossip.algorithms.method_choice import Request
 from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
-from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent
+from hvd_gossip.mean_gradients.agreement import Agreement
 from hvd_gossip.mean_gradients.edit_check import EditCheck
-from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.votes import Call, Occasion
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
@@ -161,25 +161,29 @@ class ShardedMixingEngine(MixingEngine):
 class ShardedMeanEngine(MeanEngine):
     _runner: ShardedRunner
 
-    def synchronize(self, call: Call) -> bool:
-        # FSDP has no hook before it adds to a gradient, so the mean for a norm cannot be undone.
-        return super().synchronize(call._replace(intent=Intent.CLIP) if call.intent is Intent.READ else call)
+    def synchronize(self, call: Call) -> None:
+        super().synchronize(call)
+        if self.agreement and self.bits and call.occasion is not Occasion.IDLE:
+            with self.agreement.ignoring_writes():
+                self._runner.average_plain_gradients()
+
+    @property
+    def _has_final_gradients(self) -> bool:
+        # The gradients of plain parameters are first averaged within the replica.
+        return all(isinstance(p, Shard) for p in self._parameters.tensors) and super()._has_final_gradients
 
     def _watch_next_pass(self) -> None:
+        # FSDP has no hook before it adds to a gradient.
         pass
 
-    def before_backward(self) -> Receiver | None:
-        if self.agreement and self.agreement.has_to_take_back:
+    def note_pass(self) -> None:
+        agreement = self.agreement
+        if agreement and agreement.holds_sum and agreement.keeps_mean:
             raise ValueError(
-                "A backward pass has added to gradients that a norm or clipping had already summed over the replicas "
-                "(op=hvd.Sum). Set backward_passes_per_step, or call optimizer.zero_grad() to discard them."
+                "A backward pass has added to gradients that had already been summed over the replicas (op=hvd.Sum). "
+                "Set backward_passes_per_step, or call optimizer.zero_grad() to discard them."
             )
-        return super().before_backward()
-
-    def _connect(self) -> None:
-        super()._connect()
-        if self.agreement:
-            self._runner.gradient_probe.restrict(self.agreement.edits)
+        super().note_pass()
 
     def _refuse(self, mistake: str | None) -> None:
         # An edit may show in one shard only.
@@ -269,9 +273,9 @@ class ShardedRunner(OptimizerRunner):
         plain = [parameter for parameter in self.parameters.tensors if not isinstance(parameter, Shard)]
         self._plain_gradients = FlatGradients(plain) if plain else None
 
-    def begin_step(self) -> None:
+    def _follow_script(self) -> None:
         self._view.follow_memory()
-        super().begin_step()
+        super()._follow_script()
 
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:
         self.average_plain_gradients()

@@ -32,6 +32,7 @@ CHECKS: dict[str, Check] = {
     "default": partial(commands.train, graph="auto"),
     "ada": partial(commands.train, graph="ada"),
     "ddp": wrappers.ddp_hook,
+    "beside_ddp": wrappers.mean_beside_default_group,
     "fsdp": wrappers.sharded_replicas,
     "fsdp_by_mpi": lambda setup: wrappers.sharded_replicas(setup._replace(transport="mpi")),
     "fsdp_hook": wrappers.fsdp_hook,

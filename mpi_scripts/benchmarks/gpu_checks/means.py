@@ -132,7 +132,7 @@ def waits(setup: Setup) -> Iterator[Verdict]:
         places = find_waits(setup, compression=compression)
         ordinary = {step: of_step for step, of_step in places.items() if not is_checked(step)}
         checked = {step: of_step for step, of_step in places.items() if is_checked(step)}
-        claim = f"4-bit steps with compression {compression} wait for the GPU at most once"
-        yield judge_waits(claim, ordinary, 1)
+        claim = f"4-bit steps with compression {compression}"
+        yield judge_waits(f"{claim} do not wait for the GPU", ordinary, 0)
         fault = "the checksums of the parameters are read apart from those of the gradients"
-        yield judge_waits(f"{claim} when they compare the replicas", checked, 1, fault)
+        yield judge_waits(f"{claim} wait for the GPU at most once when they compare the replicas", checked, 1, fault)

@@ -25,8 +25,8 @@ PARTS = {
     "staged": (*ON_GRAPHS, *ON_MEANS),
     "direct": (*ON_GRAPHS, *ON_MEANS),
     "train": ("default", "ada"),
-    # These two leave torch.distributed running, beside which the optimizer would not overlap.
-    "hook": ("ddp",),
+    # These two leave torch.distributed running, beside which the optimizer overlaps in another way.
+    "hook": ("ddp", "beside_ddp"),
     "sharded": ("fsdp", "fsdp_by_mpi", "fsdp_hook"),
     "speed": ("exchanges",),
     "steps": ("adamw",),

@@ -71,7 +71,7 @@ Check = Callable[[Setup], Iterable[Verdict]]
 
 
 def restart() -> None:
-    """Free the communicators of all optimizers so far, because the default overlaps only beside no other."""
+    """Free the communicators of all optimizers so far, because the default overlaps only beside none of them."""
     hvd.shutdown()
     gc.collect()
     hvd.init()

@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 import hvd_gossip.torch as hvd
 from gpu_checks.means import packed_compressions
-from gpu_checks.ranks import Setup, SkipError, Verdict
+from gpu_checks.ranks import Setup, SkipError, Verdict, restart
 from gpu_checks.training import (
     SGD,
     STEPS,
@@ -26,6 +26,7 @@ from gpu_checks.training import (
     take_steps,
     train,
 )
+from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport.default_group import start_default_group
 from hvd_gossip.ddp import Int4State, int4_hook, register_fsdp_hook
 from hvd_gossip.sim import Simulator
@@ -67,6 +68,29 @@ def ddp_hook(setup: Setup) -> Iterator[Verdict]:
         model.register_comm_hook(state, int4_hook)
         members = len(set(setup.world.nodes())) if compression == "auto" else hvd.size()
         yield from judge_hook(setup, f"compression {compression}", model, state, members)
+
+
+def mean_beside_default_group(setup: Setup) -> Iterator[Verdict]:
+    """Check that the mean overlaps although the script has a communicator, and takes a sum during the pass."""
+    for compression in packed_compressions(setup):
+        restart()
+        start_default_group(worlds.current(), setup.transport)
+        expected = train(*create_training(on_cpu(setup), compression=compression))
+        model, optimizer = create_training(setup, compression=compression)
+        rounds = optimizer.gossip.engine.agreement.reducer.rounds
+        have_begun: list[bool] = []
+        next(model.parameters()).register_hook(partial(take_sum, rounds, have_begun))
+        found = train(model, optimizer)
+        error = distance(found, expected)
+        yield Verdict(f"compression {compression}", error < 1e-3, f"error {error:.1e}")
+        yield judge_replicas(setup, f"compression {compression}", found)
+        yield Verdict(f"overlap with compression {compression}", have_begun[-1], f"in steps {have_begun}")
+
+
+def take_sum(rounds: Any, have_begun: list[bool], gradient: Tensor) -> None:
+    """Use the default group in a backward pass, and note whether the mean has begun."""
+    have_begun.append(rounds.has_begun)
+    torch.distributed.all_reduce(gradient.new_ones(4))
 
 
 @cache

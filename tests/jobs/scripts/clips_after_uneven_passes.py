@@ -1,4 +1,4 @@
-"""Rank 1 skips a pass, so only rank 0 averages when it clips, while rank 1 goes on to log its loss."""
+"""Rank 1 skips a pass, so only rank 0 averages in its last one, while rank 1 goes on to log its loss."""
 
 import torch
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,20 +18,28 @@ from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mean_gradients import payoff
-from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Mistakes, Step
-from hvd_gossip.mean_gradients.edits import is_checked
+from hvd_gossip.mean_gradients.agreement import Agreement
 from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.stamps import Stamps
+from hvd_gossip.mean_gradients.votes import Call, Mistake, Occasion, Step, Tally
 from hvd_gossip.mixing.flat_buffers import Claim
 from hvd_gossip.torch.engine.backward_passes import NextPass, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
-from hvd_gossip.torch.engine.gradient_warnings import describe_mistake
+from hvd_gossip.torch.engine.gradient_warnings import (
+    MISTAKES,
+    SCALES_DIFFER,
+    SHORT_GROUP,
+    UNDECLARED,
+    USED_AS_OWN,
+    describe_uneven_clipping,
+)
 from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
 from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
-from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
+from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, loss_scale, unscale
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profile_range
-from hvd_gossip.utils.torch_internals import call_after_backward
+from hvd_gossip.utils.torch_internals import has_several_gradient_hooks
 
 __all__ = ["MeanEngine"]
 
@@ -52,12 +61,14 @@ class MeanEngine(Engine):
         self.feedback = None
         self.agreement: Agreement | None = None
         self._replicas = EqualReplicas(self._world)
-        self._next_pass = NextPass(self._take_back)
+        self._next_pass = NextPass(self.take_back_sum)
         self._is_alone = self._world.size == 1
         self._compression: Compression = None
         self._loaded: Mapping[str, Any] | None = None
         self._awaits_closure = False
-        self._watched_pass = 0
+        self._stepped: Stamps | None = None
+        self._has_told_of_passes = False
+        self._noted_pass = 0
 
     def open(self, method: Method) -> None:
         self._method = method
@@ -98,11 +109,20 @@ class MeanEngine(Engine):
             network = RankNetwork(self._world, self._mixers.transport, self._compression, self.mixer.traffic)
             self._network = network
             parameters = dict(zip(self._parameters.positions, tensors, strict=True))
-            self.agreement = Agreement(self._world, parameters, network, self._runner.scale)
+            self.agreement = Agreement(self._world, parameters, self._parameters.wholes, network, self._runner.scale)
+        self._configure(self.agreement)
         self.agreement.reducer.loaded = self._loaded
         self.agreement.reducer.adopt_loaded_buckets(self._world)
         self._loaded = None
         self.feedback = ConstantFeedback()
+
+    def _configure(self, agreement: Agreement) -> None:
+        """Prepare a new agreement for the point at which this method averages."""
+        meetings = self._runner.meetings
+        meetings.agree_on_count(self._world)
+        agreement.count_meeting = meetings.count
+        agreement.reducer.check_only_versions()
+        agreement.reducer.rounds.waiting_in_pass = meetings.waiting_in_hook
 
     def _disconnect(self) -> None:
         if self.agreement:
@@ -120,59 +140,99 @@ class MeanEngine(Engine):
 
     # Gradients
 
+    def note_pass(self) -> None:
+        self._stepped = None
+        self._noted_pass = self._passes.count
+        if self.agreement and self.agreement.begin_pass():
+            self._passes.reset()
+        if self.agreement and self._passes.is_local:
+            self.agreement.reducer.forget_gradients()
+
+    def _note_compiled_pass(self) -> None:
+        """Catch up with compiled autograd, whose hooks can only count."""
+        if self.agreement and self._noted_pass != self._passes.count:
+            self._noted_pass = self._passes.count
+            self.agreement.begin_pass()
+
     def before_backward(self) -> Receiver | None:
-        if self.agreement and not self._world.is_freed:
-            return self.agreement.begin_pass(self._passes.allowed)
-        return None
+        if not self.agreement or self._world.is_freed or not self._passes.is_last:
+            return None
+        return self.agreement.reducer.begin_pass(1, may_overlap=self._has_final_gradients)
 
-    def after_backward(self) -> None:
-        if self.agreement and not self._passes.are_incomplete:
-            # DistributedDataParallel writes its mean in a callback that it has queued after this one.
-            call_after_backward(partial(self._watch_gradients, self.agreement))
-
-    def _watch_gradients(self, agreement: Agreement) -> None:
-        self._watched_pass = self._passes.count
-        agreement.reducer.end_pass()
-        agreement.edits.watch(agreement.reducer.has_fingerprints, is_checked(self._runner.step_count))
-
-    def _forget_outdated_sample(self, agreement: Agreement) -> None:
-        """Take no later gradients for edits: those of incomplete, failed or compiled passes, and of CUDA graphs."""
-        if self._passes.count != self._watched_pass or self._passes.is_captured:
-            agreement.edits.forget()
+    @property
+    def _has_final_gradients(self) -> bool:
+        """Whether a gradient is final when our hook sees it. Other hooks and DDP could change it without a trace."""
+        if self._passes.warnings.has_data_parallel:
+            return False
+        return not any(map(has_several_gradient_hooks, self._parameters.wholes))
 
     def discard(self) -> None:
-        self._next_pass.cancel()
-        if self.agreement:
+        self._stepped = None
+        self._noted_pass = self._passes.count
+        if self.agreement and self._runner.is_idle and self._passes.ends_with_mean:
+            self.agreement.reducer.forget_gradients()
+        elif self.agreement:
+            self._next_pass.cancel()
             self.agreement.discard()
 
-    def synchronize(self, call: Call) -> bool:
-        assert self.agreement is not None
-        self._next_pass.cancel()
-        self._forget_outdated_sample(self.agreement)
-        if self._passes.stage is not Stage.READ:
-            self._runner.inspect_gradients(are_exchanged=True)
-        is_averaged = self._guard(partial(self.agreement.synchronize, call)) is not False
-        if self.agreement.has_to_take_back:
+    def has_mean(self, only_reads: bool = False) -> bool:
+        # A replay of a CUDA graph may have overwritten the mean.
+        if self.agreement is None or self._passes.is_captured:
+            return False
+        self._note_compiled_pass()
+        is_left = only_reads and self._stepped is not None and not self._stepped.have_changed
+        return is_left or self.agreement.has_mean
+
+    def reading_gradients(self) -> AbstractContextManager[None]:
+        if self._stepped:
+            return self._stepped.ignoring_writes()
+        return self.agreement.ignoring_writes() if self.agreement else nullcontext()
+
+    def synchronize(self, call: Call) -> None:
+        agreement = self.agreement
+        assert agreement is not None
+        if call.occasion is Occasion.PASS and agreement.adds_to_mean and not self._has_told_of_passes:
+            self._has_told_of_passes = True
+            if job.comm().Get_rank() == 0:
+                logger.warning(UNDECLARED)
+        self._arrive(agreement)
+        self._guard(partial(agreement.synchronize, call, self._passes.is_captured))
+        if agreement.holds_sum:
             self._watch_next_pass()
-        if self._passes.warnings.repeats_clipping and call.intent is not Intent.SYNCHRONIZE:
-            # Clipping per sample ends with a sum of the clipped gradients in place of the last one.
-            self.agreement.edits.watch_mean()
-        return is_averaged
+        # Edits are refused in the step, where all shards of a replica learn of them.
+        if agreement.mistake and agreement.mistake is not Mistake.UNEVEN_EDIT:
+            self._raise(self._take_mistake(agreement))
+
+    def _arrive(self, agreement: Agreement) -> None:
+        """Do this rank's part before a meeting."""
+        self._next_pass.cancel()
+        self._stepped = None
+        if not self._runner.is_idle:
+            self._note_compiled_pass()
+            agreement.return_to_script()
+            if not agreement.has_mean:
+                self._runner.inspect_gradients(are_exchanged=True)
 
     def _watch_next_pass(self) -> None:
         self._next_pass.watch(self._parameters.tensors)
 
-    def _take_back(self) -> None:
-        if self.agreement and not self.agreement.take_back() and self._passes.stage is Stage.READ:
-            # The script has edited or reset the mean, so this pass begins a new group.
-            self._passes.note_mean(Intent.CLIP)
+    def take_back_sum(self) -> None:
+        if self.agreement:
+            self.agreement.take_back()
+
+    def hide_mean(self) -> bool:
+        return self.agreement is not None and self.agreement.hide_mean()
+
+    def show_hidden_mean(self) -> None:
+        if self.agreement:
+            self.agreement.show_hidden_mean()
 
     # The step
 
     def prepare_step(self, closure: Closure | None) -> tuple[Any, Closure | None]:
         """Leave a closure to the optimizer, which may evaluate it at other parameters, as SAM does."""
         passes = self._passes
-        lacks_gradients = passes.stage is Stage.OWN and not passes.are_complete
+        lacks_gradients = passes.stage in (Stage.OWN, Stage.AVERAGED) and not passes.are_complete
         self._awaits_closure = closure is not None and lacks_gradients and not self._is_alone
         return None, closure
 
@@ -191,6 +251,10 @@ class MeanEngine(Engine):
         runner.step_count += 1
         self._parameters.trained.end_step(runner.step_count, runner.step_count)
         self._replicas.end_step(self._parameters.tensors)
+        if self._passes.ends_with_mean:
+            # One gradient shows whether the script has gone on to the next batch.
+            first = next((whole for whole in self._parameters.wholes if whole.grad is not None), None)
+            self._stepped = None if first is None else Stamps([first])
         return result
 
     def _evaluate(self, closure: Closure) -> Any:
@@ -208,12 +272,10 @@ class MeanEngine(Engine):
         """Give all ranks the same unscaled gradients. Return False if an overflow or a death forbids the update."""
         self._awaits_closure = False
         optimizer = self._runner.user_optimizer
-        if self._passes.stage is Stage.OWN or self.agreement is None:
-            self._runner.inspect_gradients(are_exchanged=True)
         if self.agreement is None:
+            self._runner.inspect_gradients(are_exchanged=True)
             return not unscale(optimizer).overflow
-        self._next_pass.cancel()
-        self._forget_outdated_sample(self.agreement)
+        self._arrive(self.agreement)
         updates = self._guard(partial(self._meet, self.agreement, optimizer))
         self._passes.reset(Stage.FINAL)
         return bool(updates)
@@ -223,34 +285,63 @@ class MeanEngine(Engine):
         runner = self._runner
         tensors = self._parameters.tensors
         has_scaler = getattr(optimizer, "found_inf", None) is not None
+        scale = loss_scale(optimizer) if has_scaler else None
         step = Step(
             replica=self._replicas.fingerprint(tensors, runner.step_count),
+            compares=self._replicas.compares_values,
             options=hash(tuple(options_of(optimizer).values())),
             has_scaler=has_scaler,
+            scale=None if scale is None else float(scale),
             overflow=has_scaler and bool(optimizer.found_inf),
             unscale=partial(unscale, optimizer),
             clipping=self._passes.clipping,
             has_short_group=self._passes.warnings.has_short_group,
-            has_replaced_mean=agreement.edits.has_replaced_mean(),
+            has_replaced_mean=self._passes.warnings.has_replaced_mean(),
         )
-        scale = optimizer.grad_scale if has_scaler else None
-        tally, mistakes = agreement.step(step, 1.0 if scale is None else float(scale))
-        self._refuse(self._describe(mistakes))
+        tally = agreement.step(step)
+        if tally.anyone.is_before_step:
+            self._raise(self._take_mistake(agreement))
+        self._refuse(self._find_mistake(agreement, tally))
         runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, tally.replicas_differ)
         if tally.options_differ:
             self._replicas.share_options(optimizer, runner.idle_steps)
         if runner.reports_payoff and agreement.reducer.rounds.payoff.end_step():
             self._report_payoff(agreement.reducer.rounds.payoff)
-        skips = tally.anyone.has_scaler and (tally.anyone.overflow or self._has_overflowed_in_transit(optimizer))
+        if tally.scales_differ:
+            self._share_scale(agreement, scale)
+        overflow = tally.anyone.overflow or tally.scales_differ
+        skips = tally.anyone.has_scaler and (overflow or self._has_overflowed_in_transit(optimizer))
         if has_scaler and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips
 
-    def _describe(self, mistakes: Mistakes) -> str | None:
-        return describe_mistake(mistakes, self._parameters.names)
+    def _share_scale(self, agreement: Agreement, scale: Tensor | None) -> None:
+        """Continue from the smallest loss scale. The mean has weighted the ranks by theirs, so it is of no use."""
+        scales = agreement.ranks.allgather(math.inf if scale is None else float(scale))
+        if scale is not None:
+            scale.fill_(min(scales))
+        if self._world.rank == 0:
+            logger.warning(SCALES_DIFFER)
+
+    def _find_mistake(self, agreement: Agreement, tally: Tally) -> str | None:
+        """Return the error message of a step, on all ranks together."""
+        mistake = self._take_mistake(agreement)
+        if tally.clipping_differs:
+            return describe_uneven_clipping(agreement.ranks.allgather(self._passes.clipping))
+        if tally.anyone.has_short_group:
+            return SHORT_GROUP
+        return USED_AS_OWN if tally.anyone.has_replaced_mean else mistake
+
+    def _take_mistake(self, agreement: Agreement) -> str | None:
+        mistake = agreement.mistake
+        agreement.mistake = None
+        return mistake and MISTAKES[mistake]
 
     def _refuse(self, mistake: str | None) -> None:
-        """Raise an error if the ranks, which all pass the same message, have found a mistake."""
+        """Raise an error if the ranks of a step, which all pass the same message, have found a mistake."""
+        self._raise(mistake)
+
+    def _raise(self, mistake: str | None) -> None:
         if mistake:
             self._passes.warnings.forget_clipping()
             raise collective_error(mistake)

@@ -59,11 +59,16 @@ class EqualReplicas:
         self._alert_until = 0
         self._states_differ |= states_differ
 
+    @property
+    def compares_values(self) -> bool:
+        """Whether the next step compares values."""
+        return is_checked(self._steps) or self._steps < self._alert_until
+
     def fingerprint(self, parameters: Sequence[Tensor], step_count: int) -> int | None:
         """Return a number that differs between replicas that may differ, or None while they are not compared."""
         if self._steps < self._paused_until:
             return None
-        values = checksums(parameters) if is_checked(self._steps) or self._steps < self._alert_until else []
+        values = checksums(parameters) if self.compares_values else []
         return hash((step_count, *values, *self._count_writes(parameters)))
 
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:

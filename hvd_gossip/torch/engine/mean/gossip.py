@@ -21,9 +21,11 @@ from hvd_gossip.algorithms.gossip import STATE_FORMAT, Delays, Excess, Gossip
 from hvd_gossip.algorithms.look_ahead import CommonStep, excess_loss, look_ahead, with_attributes_of
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.compression.fingerprints import Fingerprints, checksums, read_fingerprints, take_fingerprints
-from hvd_gossip.mean_gradients.agreement import Agreement, Mistakes
+from hvd_gossip.mean_gradients.agreement import Agreement
+from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
 from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.votes import Tally
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Owner, Update
 from hvd_gossip.torch.engine.deferred_clipping import DeferredCall, apply_calls, as_number
@@ -36,7 +38,7 @@ from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale, unscale
 from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.timer import Blocked, timer
-from hvd_gossip.utils.torch_internals import calling_step_hooks, local_tensors, step_without_hooks
+from hvd_gossip.utils.torch_internals import call_after_backward, calling_step_hooks, local_tensors, step_without_hooks
 
 __all__ = ["GossipEngine"]
 
@@ -64,6 +66,7 @@ class GossipEngine(MeanEngine):
         self._clip_calls: list[DeferredCall] = []
         self._clip_factor: Tensor | float = 1.0
         self._saved: dict[str, Any] | None = None
+        self._watched_pass = 0
         self._restart(Delays())
 
     def _restart(self, delays: Delays) -> None:
@@ -82,7 +85,11 @@ class GossipEngine(MeanEngine):
         feedback = self.feedback
         super()._connect()
         self.feedback = feedback
-        self.agreement.find_forbidden_edit = partial(find_own_clipping, self._runner, self.agreement.edits)
+
+    def _configure(self, agreement: Agreement) -> None:
+        agreement.edits = EditCheck(agreement.reducer.buckets, agreement.ranks)
+        self._runner.gradient_probe.restrict(agreement.edits)
+        agreement.loss_scale = partial(loss_scale_of, self._runner)
 
     @torch.no_grad()
     def _disconnect(self) -> None:
@@ -124,24 +131,39 @@ class GossipEngine(MeanEngine):
         return not (self._plans_late_step or self._delays.is_delayed or self._saved is not None)
 
     def before_backward(self) -> Receiver | None:
-        return super().before_backward() if self._overlaps_backward else None
+        if not self._overlaps_backward or self.agreement is None or self._world.is_freed:
+            return None
+        return self.agreement.reducer.begin_pass(self._passes.outside_no_sync)
 
     def after_backward(self) -> None:
-        if self._overlaps_backward:
-            super().after_backward()
-        else:
-            self._runner.gradient_probe.take_loss()
+        runner = self._runner
+        if not self._overlaps_backward:
+            runner.gradient_probe.take_loss()
+            return
+        # Other edits are averaged as they are, but SGD's steps would be too short if each rank clipped by hand.
+        checks = runner.may_edit_gradients and is_checked(runner.step_count) and is_linear(runner.user_optimizer)
+        if checks and not self._passes.are_incomplete:
+            # DistributedDataParallel writes its mean in a callback that it has queued after this one.
+            call_after_backward(partial(self._watch_gradients, self.agreement))
 
     def _watch_gradients(self, agreement: Agreement) -> None:
-        # Other edits are averaged as they are, but SGD's steps would be too short if each rank clipped by hand.
-        runner = self._runner
-        if runner.may_edit_gradients and is_checked(runner.step_count) and is_linear(runner.user_optimizer):
-            super()._watch_gradients(agreement)
+        assert agreement.edits is not None
+        self._watched_pass = self._passes.count
+        agreement.reducer.end_pass()
+        agreement.edits.watch(agreement.reducer.has_fingerprints, is_due=True)
 
-    def _describe(self, mistakes: Mistakes) -> str | None:
-        if mistakes.edited is None:
-            return None
-        return CLIPPED_APART.format(self._parameters.names.get(id(mistakes.edited), "a parameter"))
+    def _forget_outdated_sample(self, agreement: Agreement) -> None:
+        """Take no later gradients for edits: those of incomplete, failed or compiled passes, and of CUDA graphs."""
+        if agreement.edits and (self._passes.count != self._watched_pass or self._passes.is_captured):
+            agreement.edits.forget()
+
+    def show_hidden_mean(self) -> None:
+        pass
+
+    def _find_mistake(self, agreement: Agreement, tally: Tally) -> str | None:
+        clipped = agreement.clipped_apart
+        agreement.clipped_apart = None
+        return None if clipped is None else CLIPPED_APART.format(self._parameters.names.get(id(clipped), "a parameter"))
 
     # The step
 
@@ -253,7 +275,7 @@ class GossipEngine(MeanEngine):
     def _begin_late_step(self, late: LateStep, is_finite: bool) -> None:
         reducer = self.agreement.reducer
         with profile_range("exchange"), self.traffic.timed():
-            reducer.open_late()
+            reducer.open()
             is_under_way = reducer.rounds.send_all()
         self._late = late
         self._keep_as_common(self._values)
@@ -432,6 +454,6 @@ def excess_of(report: Report, run: int) -> Excess | None:
     return Excess(run, report.excess, report.loss) if run and not report.any_has_written else None
 
 
-def find_own_clipping(runner: Owner, edits: Any) -> Tensor | None:
+def loss_scale_of(runner: Owner) -> float:
     scale = loss_scale(runner.user_optimizer)
-    return edits.find_own_clipping(1.0 if scale is None else float(scale))
+    return 1.0 if scale is None else float(scale)

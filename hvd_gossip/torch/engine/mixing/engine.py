@@ -34,9 +34,9 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.headers import LateHeaders
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mean_gradients.baseline import Baseline, create_baseline
 from hvd_gossip.mean_gradients.reducer import Receiver
+from hvd_gossip.mean_gradients.votes import Call
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import Stage
@@ -294,9 +294,13 @@ class MixingEngine(Runner, Engine):
 
     # Gradients
 
+    def note_pass(self) -> None:
+        if self._passes.is_local:
+            self.discard()
+
     def before_backward(self) -> Receiver | None:
         if self._baseline and not self._world.is_freed:
-            return self._baseline.begin_pass(self._passes.allowed)
+            return self._baseline.begin_pass(self._passes.outside_no_sync)
         return None
 
     def discard(self) -> None:
@@ -326,12 +330,11 @@ class MixingEngine(Runner, Engine):
             self.start_early()
         self.mixer.allreduce_mean([report])
 
-    def synchronize(self, call: Call) -> bool:
+    def synchronize(self, call: Call) -> None:
         self.begin_step()
         self._exchange_gradients()
         # All ranks have the same gradient now, and so skip the same steps.
         self._passes.is_unused = False
-        return True
 
     def _prepare_gradients(self, scaler: ScalerState) -> bool:
         """Exchange the gradients, unless that has been done. Return False if an overflow forbids the update."""

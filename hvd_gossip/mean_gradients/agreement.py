@@ -112,6 +112,10 @@ class Agreement:
         """Whether the gradients are still the mean that the script was given, perhaps edited."""
         return ASSIGNED not in self._look().writes and self._mean is not None
 
+    def has_mean_of(self, parameters: Sequence[Tensor]) -> bool:
+        """Return whether some parameters still have that mean. A script may clip each of thousands on its own."""
+        return self._mean is not None and self._mean.cover(parameters)
+
     @property
     def keeps_mean(self) -> bool:
         """Whether any tensor of that mean is left."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from operator import is_, sub
@@ -36,28 +35,39 @@ class Changes(NamedTuple):
 
 
 class Stamps:
-    """Remembers which tensors are the gradients of some parameters, and their versions. It keeps none of them alive."""
+    """Remembers which tensors are the gradients of some parameters, and their versions.
+
+    It keeps these tensors alive, because PyTorch cannot convert a model whose gradients have weak references.
+    """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
-        self._references, self._versions = self._read()
+        self._take()
 
-    def _read(self) -> tuple[list[weakref.ref[Tensor]], list[int]]:
-        gradients = [_MISSING if (gradient := p.grad) is None else gradient for p in self._parameters]
-        # As long as a weak reference exists, Python returns the same one again.
-        return list(map(weakref.ref, gradients)), list(map(version_of, gradients))
+    def _take(self) -> None:
+        self._gradients = self._find_gradients()
+        self._versions = list(map(version_of, self._gradients))
+        self._ids: set[int] | None = None
+
+    def _find_gradients(self) -> list[Tensor]:
+        return [_MISSING if (gradient := p.grad) is None else gradient for p in self._parameters]
 
     def compare(self) -> Changes:
         """Return the changes since the stamps were taken."""
-        references, versions = self._read()
-        writes = tuple(map(sub, versions, self._versions))
-        if all(map(is_, references, self._references)):
+        gradients = self._find_gradients()
+        writes = tuple(map(sub, map(version_of, gradients), self._versions))
+        are_same = list(map(is_, gradients, self._gradients))
+        if all(are_same):
             return Changes(writes)
-        missing = weakref.ref(_MISSING)
-        pairs = list(zip(references, self._references, strict=True))
-        others = [REMOVED if new is missing else ASSIGNED for new in references]
-        writes = tuple(w if new is old else other for w, (new, old), other in zip(writes, pairs, others, strict=True))
-        return Changes(writes, are_gone=not any(new is old and new is not missing for new, old in pairs))
+        others = [REMOVED if gradient is _MISSING else ASSIGNED for gradient in gradients]
+        writes = tuple(own if is_same else other for own, is_same, other in zip(writes, are_same, others, strict=True))
+        are_left = (is_same and gradient is not _MISSING for is_same, gradient in zip(are_same, gradients, strict=True))
+        return Changes(writes, are_gone=not any(are_left))
+
+    def cover(self, parameters: Sequence[Tensor]) -> bool:
+        """Return whether these parameters have stamped gradients, in a time that depends only on their number."""
+        self._ids = self._ids or set(map(id, self._gradients))
+        return all(id(parameter.grad) in self._ids for parameter in parameters)
 
     @contextmanager
     def ignoring_writes(self) -> Iterator[None]:
@@ -65,7 +75,7 @@ class Stamps:
         were_changed = self.have_changed
         yield
         if not were_changed:
-            self._references, self._versions = self._read()
+            self._take()
 
     @property
     def have_changed(self) -> bool:

@@ -79,17 +79,17 @@ def takes_mean(runner: OptimizerRunner) -> bool:
 def runners_of(parameters: Sequence[Tensor]) -> Iterator[OptimizerRunner]:
     """Yield the runners with a mean gradient that train any of these parameters."""
     for runner in filter(takes_mean, runners_in_use()):
-        if not set(map(id, parameters)).isdisjoint(map(id, runner.parameters.wholes)):
+        if not runner.parameters.whole_ids.isdisjoint(map(id, parameters)):
             yield runner
 
 
-def average(runner: OptimizerRunner, name: str, only_reads: bool = False) -> None:
+def average(runner: OptimizerRunner, name: str) -> None:
     advice = (
         f" {name} averages gradients that are still local, so it waits for all ranks. To call it on some ranks only, "
         "call optimizer.synchronize() on every rank before it, or call it inside `with optimizer.no_sync():`."
     )
     with stall.advising(advice):
-        runner.take_mean(Call(name), only_reads)
+        runner.take_mean(Call(name))
 
 
 def has_gradients(runner: OptimizerRunner) -> bool:
@@ -120,7 +120,8 @@ def average_parameters(parameters: list[Tensor], name: str, limit: object) -> Sh
     for runner in runners:
         passes = runner.backward_passes
         if not passes.clips_own:
-            average(runner, name, only_reads(limit))
+            if not runner.engine.has_mean(parameters, only_reads(limit)):
+                average(runner, name)
             if not only_reads(limit):
                 passes.note_clipped_mean()
         elif not only_reads(limit):

@@ -3,6 +3,7 @@
 import copy
 import logging
 import random
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 
 import pytest
@@ -253,6 +254,19 @@ def test_undeclared_passes_are_pointed_out_once(monkeypatch):
     assert ["backward_passes_per_step" in line and "no_sync" in line for line in lines] == [True] * (hvd.rank() == 0)
 
 
+@several_ranks
+def test_a_pass_in_another_thread_is_refused_while_the_mean_is_taken(monkeypatch):
+    def run_pass(*_):
+        with ThreadPoolExecutor(1) as pool:
+            errors.append(pool.submit(script.loss(1).backward).exception())
+
+    errors = []
+    script = exact()
+    monkeypatch.setattr(script.optimizer.gossip, "before_step", torch.enable_grad()(run_pass))
+    script.loss(0).backward()
+    assert ["several threads inside `with optimizer.no_sync():`" in str(error) for error in errors] == [True]
+
+
 # Ranks that differ
 
 
@@ -438,6 +452,21 @@ def test_a_gradient_that_the_script_has_kept_is_never_overwritten(compression):
         STEPS, lambda script, step: kept.extend((g, g.clone()) for g in gradients(script))
     )
     assert all(torch.equal(gradient, clone) for gradient, clone in kept)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "allreduce"])
+def test_a_model_with_gradients_can_be_converted_by_swapping(algorithm):
+    def convert(script):
+        torch.__future__.set_swap_module_params_on_conversion(True)
+        try:
+            script.model.cpu()
+        finally:
+            torch.__future__.set_swap_module_params_on_conversion(False)
+
+    script, twin = (Script(algorithm=algorithm, allreduce_backend="mpi") for _ in range(2))
+    script.train(range(3))
+    convert(script)
+    assert torch.equal(script.train(range(3, 6)), twin.train(STEPS))
 
 
 @several_ranks

@@ -1,6 +1,7 @@
 """Replicas that FSDP2 shards over two ranks each, beside the simulator with as many whole replicas."""
 
 import copy
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -170,7 +171,7 @@ def test_an_algorithm_of_a_user_takes_norms_over_all_shards(here, mesh, options)
 
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize(("declared", "op"), [(2, "Sum"), (1, "Average"), (1, "Sum")])
-def test_a_norm_may_be_read_between_passes_unless_it_takes_a_sum(here, mesh, declared, op):
+def test_a_norm_may_be_read_between_passes_and_a_sum_needs_declared_ones(here, mesh, declared, op):
     def accumulate(reads):
         model, optimizer = distributed(mesh, backward_passes_per_step=declared, op=getattr(hvd, op))
         for step in range(4):
@@ -183,7 +184,7 @@ def test_a_norm_may_be_read_between_passes_unless_it_takes_a_sum(here, mesh, dec
         return values(model)
 
     if (declared, op) == (1, "Sum"):
-        with pytest.raises(ValueError, match="already summed over the replicas"):
+        with pytest.raises(ValueError, match="already been summed over the replicas"):
             accumulate(reads=True)
     else:
         torch.testing.assert_close(accumulate(reads=True), accumulate(reads=False))
@@ -573,9 +574,8 @@ def test_balanced_batches_need_fixed_shares_and_train_the_model_of_one_process(m
     torch.testing.assert_close(values(model), values(expected))
 
 
-@pytest.mark.parametrize("way", ["cpu", "versions"])
-@pytest.mark.parametrize("edit", ["factor", "own norm", "one shard"])
-def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, mesh, replicated, edit, way):
+@pytest.mark.parametrize("edit", ["factor", "norm", "one replica", "one shard"])
+def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, mesh, replicated, edit):
     def take_step(step, is_edited):
         x, y = (values[here.rank] for values in batches(step, here.size))
         optimizer.zero_grad()
@@ -583,19 +583,17 @@ def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, 
         gradient = model[2].weight.grad
         if is_edited and edit == "one shard":
             gradient.to_local().mul_(1 + (here.rank == 0))
-        elif is_edited:
-            gradient.div_(3 if edit == "factor" else gradient.norm().full_tensor())
+        elif is_edited and (edit != "one replica" or mesh["replicate"].get_local_rank() == 0):
+            gradient.div_(gradient.norm().full_tensor() if edit == "norm" else 3)
         optimizer.step()
 
     model, optimizer = distributed(mesh)
-    # On a GPU without overlap, only versions show an edit.
-    optimizer.gossip.engine.agreement.edits._is_on_host = way == "cpu"
-    for step in range(5):
+    # PyTorch counts no write to the local part, so only a step that compares values finds it.
+    last = 4 if edit == "one shard" else 5
+    for step in range(last):
         take_step(step, is_edited=False)
     before = values(model)
-    if edit == "factor":
-        take_step(5, is_edited=True)
-    else:
-        with pytest.raises(ValueError, match="The gradient of 2.weight was edited"):
-            take_step(5, is_edited=True)
-    assert torch.equal(values(model), before) == (edit != "factor")
+    is_even = edit in ("factor", "norm")
+    with nullcontext() if is_even else pytest.raises(ValueError, match="edited the mean gradient differently"):
+        take_step(last, is_edited=True)
+    assert torch.equal(values(model), before) != is_even

@@ -32,9 +32,8 @@ def test_stamps_tell_writes_from_removed_and_assigned_gradients():
     assert stamps.compare() == Changes((0,) * 5)
     parameters[0].grad.mul_(2).add_(1)
     parameters[1].grad = None
-    # The new tensor may well get the address of the old one.
-    parameters[2].grad = None
     parameters[2].grad = torch.ones(2)
     assert stamps.compare() == Changes((2, REMOVED, ASSIGNED, 0, 0))
+    assert [stamps.cover([parameter]) for parameter in parameters] == [True, False, False, True, False]
     parameters[0].grad = parameters[3].grad = None
     assert stamps.compare().are_gone

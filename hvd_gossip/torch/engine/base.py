@@ -176,10 +176,12 @@ class Engine(ABC):
     def discard(self) -> None:
         """Note that this rank resets its gradients."""
 
-    def has_mean(self, only_reads: bool = False) -> bool:
+    def has_mean(self, parameters: Sequence[Tensor] = (), only_reads: bool = False) -> bool:
         """Return whether the gradients are a mean that has been taken before the step, or that the last step has left.
 
-        The latter counts only for a script that `only_reads`, since a write through `data` leaves no trace.
+        Args:
+            parameters: if there are any, their gradients suffice.
+            only_reads: whether what the last step has left counts, although a write through `data` leaves no trace.
         """
         return False
 

@@ -35,6 +35,7 @@ class OptimizerParameters:
         tensors: The parameters that `select` has found.
         wholes: These parameters as the script knows them, which is not as shards.
         ids: The ids of `tensors`. This stays the same object.
+        whole_ids: The ids of `wholes`.
         positions: Their positions in the optimizer.
         kept_weights: The weights that the optimizer keeps besides the parameters. They follow the averages.
         sorts_new_groups: Whether `select` may sort the groups that the script has added.
@@ -48,6 +49,7 @@ class OptimizerParameters:
         self.tensors: list[Tensor] = []
         self.wholes: list[Tensor] = []
         self.ids: set[int] = set()
+        self.whole_ids: set[int] = set()
         self.positions: list[int] = []
         self.kept_weights = KeptWeights(None)
         self.sorts_new_groups = True
@@ -93,6 +95,7 @@ class OptimizerParameters:
         check_unnamed(self._world, [p for p in tensors if id(p) not in self.ids], self.names)
         self.tensors = tensors
         self.wholes = wholes_of(tensors)
+        self.whole_ids = set(map(id, self.wholes))
         self._kinds = list(map(kind_of, tensors))
         self.ids.clear()
         self.ids.update(map(id, tensors))

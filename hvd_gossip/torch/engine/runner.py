@@ -111,6 +111,7 @@ class OptimizerRunner:
         self.graph_progress = GraphProgress(mixers.graph, warns=self._world.rank == 0 and self._world.size > 1)
         self._number: int | None = None
         self._has_begun_step = False
+        self._is_ending_pass = False
         self._replica = LoadedReplica()
         self.parameters = OptimizerParameters(optimizer, names, self._world)
         self.backward_passes = BackwardPasses(passes, self)
@@ -209,6 +210,11 @@ class OptimizerRunner:
 
     def note_pass(self) -> None:
         """Note that a backward pass begins."""
+        if self._is_ending_pass:
+            raise RuntimeError(
+                "A backward pass has added to the gradients while another thread's pass was averaging them. Run passes "
+                "in several threads inside `with optimizer.no_sync():`."
+            )
         self.engine.note_pass()
 
     def before_backward(self) -> Receiver | None:
@@ -233,14 +239,18 @@ class OptimizerRunner:
 
     def end_last_pass(self) -> None:
         """Take the mean with which the last declared pass ends."""
-        self.take_mean(Call("backward", Occasion.PASS))
+        self._is_ending_pass = True
+        try:
+            self.take_mean(Call("backward", Occasion.PASS))
+        finally:
+            self._is_ending_pass = False
         if self.backward_passes.ends_with_mean:
             self.backward_passes.stage = Stage.AVERAGED
 
-    def take_mean(self, call: Call, only_reads: bool = False) -> None:
+    def take_mean(self, call: Call) -> None:
         """Average gradients that are still local, for a method whose last backward pass ends with the mean."""
         self._world.check_in_use()
-        if self.engine.has_mean(only_reads):
+        if self.engine.has_mean():
             return
         self.backward_passes.check_cuda_graphs(self.mixers.overlaps)
         self.backward_passes.remember_captured_gradients()

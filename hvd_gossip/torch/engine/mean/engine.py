@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
@@ -100,6 +100,8 @@ class MeanEngine(Engine):
     def _connect(self) -> None:
         tensors = self._parameters.tensors
         self._claim = Claim(tensors)
+        self._by_size = sorted(self._parameters.wholes, key=Tensor.numel)
+        self._stepped = None
         self._replicas.restart()
         self.mixer.traffic.time_on(tensors)
         with self._resources.collect():
@@ -175,13 +177,13 @@ class MeanEngine(Engine):
             self._next_pass.cancel()
             self.agreement.discard()
 
-    def has_mean(self, only_reads: bool = False) -> bool:
+    def has_mean(self, parameters: Sequence[Tensor] = (), only_reads: bool = False) -> bool:
         # A replay of a CUDA graph may have overwritten the mean.
         if self.agreement is None or self._passes.is_captured:
             return False
         self._note_compiled_pass()
         is_left = only_reads and self._stepped is not None and not self._stepped.have_changed
-        return is_left or self.agreement.has_mean
+        return is_left or (bool(parameters) and self.agreement.has_mean_of(parameters)) or self.agreement.has_mean
 
     def reading_gradients(self) -> AbstractContextManager[None]:
         if self._stepped:
@@ -252,8 +254,8 @@ class MeanEngine(Engine):
         self._parameters.trained.end_step(runner.step_count, runner.step_count)
         self._replicas.end_step(self._parameters.tensors)
         if self._passes.ends_with_mean:
-            # One gradient shows whether the script has gone on to the next batch.
-            first = next((whole for whole in self._parameters.wholes if whole.grad is not None), None)
+            # One small gradient shows whether the script has gone on to the next batch.
+            first = next((whole for whole in self._by_size if whole.grad is not None), None)
             self._stepped = None if first is None else Stamps([first])
         return result
 

@@ -125,9 +125,13 @@ def test_the_threads_of_two_devices_send_their_buckets_in_order(real_gpu, monkey
     if not real_gpu.is_present:
         pretend_nodes(monkeypatch, range(hvd.size()))
     monkeypatch.setattr(Buckets, "gather", gather_slowly)
-    on_gpu.register_post_accumulate_grad_hook(arrive_late)
+    on_gpu.register_hook(arrive_late)
+    # Without a GPU, two passes stand for the threads of one. Gossip has the same hooks, but no pass waits.
+    algorithm = "mean" if real_gpu.is_present else "gossip:delay=false"
     weights = nn.ParameterList([on_gpu, on_cpu])
-    optimizer = wrap(weights, torch.optim.SGD(weights.parameters(), 0.0), transport="mpi", compression=None)
+    optimizer = wrap(
+        weights, torch.optim.SGD(weights.parameters(), 0.0), transport="mpi", compression=None, algorithm=algorithm
+    )
     means = []
     for _ in range(4):
         has_begun.clear()

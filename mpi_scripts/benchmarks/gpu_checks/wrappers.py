@@ -75,8 +75,8 @@ def mean_beside_default_group(setup: Setup) -> Iterator[Verdict]:
     for compression in packed_compressions(setup):
         restart()
         start_default_group(worlds.current(), setup.transport)
-        expected = train(*create_training(on_cpu(setup), compression=compression))
-        model, optimizer = create_training(setup, compression=compression)
+        expected = train(*create_deep_training(on_cpu(setup), compression))
+        model, optimizer = create_deep_training(setup, compression)
         rounds = optimizer.gossip.engine.agreement.reducer.rounds
         have_begun: list[bool] = []
         next(model.parameters()).register_hook(partial(take_sum, rounds, have_begun))
@@ -85,6 +85,13 @@ def mean_beside_default_group(setup: Setup) -> Iterator[Verdict]:
         yield Verdict(f"compression {compression}", error < 1e-3, f"error {error:.1e}")
         yield judge_replicas(setup, f"compression {compression}", found)
         yield Verdict(f"overlap with compression {compression}", have_begun[-1], f"in steps {have_begun}")
+
+
+def create_deep_training(setup: Setup, compression: str) -> tuple[nn.Module, Any]:
+    """Return a model whose gradients fill several buckets, and its distributed optimizer."""
+    model = create_model(torch.device("cpu"))
+    model = nn.Sequential(*model[:2], nn.Linear(256, 256), nn.Tanh(), model[2]).to(setup.device)
+    return model, hvd.DistributedOptimizer(SGD(model.parameters()), transport=setup.transport, compression=compression)
 
 
 def take_sum(rounds: Any, have_begun: list[bool], gradient: Tensor) -> None:

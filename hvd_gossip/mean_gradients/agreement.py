@@ -94,6 +94,7 @@ class Agreement:
         # What has become of the mean since the last meeting.
         self._has_touched = False
         self._has_discarded = False
+        self._has_overwritten = False
         self._has_run_pass = False
         self._adds_to_mean = False
 
@@ -104,6 +105,7 @@ class Agreement:
         changes = self._mean.compare() if self._mean else Changes()
         if changes.are_gone:
             self.discard()
+            self._has_overwritten = ASSIGNED in changes.writes
             return Changes()
         return changes
 
@@ -141,6 +143,7 @@ class Agreement:
             self._has_discarded = True
         self._mean = None
         self._unseen = None
+        self._has_overwritten = False
         self._has_run_pass = False
         self._adds_to_mean = False
 
@@ -287,6 +290,7 @@ class Agreement:
             has_touched=self._has_touched or any(writes),
             has_discarded=self._has_discarded,
             has_assigned=has_replaced or ASSIGNED in writes or (holds_mean and may_be_assigned),
+            has_overwritten=has_replaced and self._has_overwritten,
             is_waiting=self._unseen is not None,
             compares=step.compares,
             has_scaler=step.has_scaler,
@@ -360,7 +364,9 @@ class Agreement:
         vote = Header(self.ranks, {}, numbers, [has_a_say and kind for kind in self.reducer.kinds()])
         self._wait(vote, STEP)
         count = self._count(has_a_say) if vote.differs("all") else self.ranks.size
-        are_replaced = tally.anyone.has_assigned and not tally.anyone.holds_mean
+        # Gradients that have taken the place of a sum may contain it, and must not be summed again.
+        may_contain_sum = self._factor != 1 and tally.anyone.has_overwritten
+        are_replaced = tally.anyone.has_assigned and not (tally.anyone.holds_mean or may_contain_sum)
         # Gradients that are made from the mean are equal. One rank alone cannot tell, and goes by the last time.
         if are_replaced and count > 1:
             self._assigns_own = vote.differs("with a say")

@@ -77,6 +77,7 @@ class Flags(NamedTuple):
         has_touched: it has edited or discarded the last mean.
         has_discarded: it has discarded the last mean.
         has_assigned: it has assigned gradients since the last mean. They may be its own, or made from that mean.
+        has_overwritten: it has done so without calling `optimizer.zero_grad` first.
         is_waiting: it has had no gradient, and its script has not seen the last mean.
     """
 
@@ -90,6 +91,7 @@ class Flags(NamedTuple):
     has_touched: bool = False
     has_discarded: bool = False
     has_assigned: bool = False
+    has_overwritten: bool = False
     is_waiting: bool = False
     compares: bool = False
     has_scaler: bool = False

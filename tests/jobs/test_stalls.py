@@ -140,8 +140,10 @@ def test_a_deadlock_after_uneven_passes_names_their_counts_and_the_cure(run):
     assert "call optimizer.synchronize() on every rank first" in job.err
 
 
-@pytest.mark.parametrize("then", ["barrier", "end"])
-def test_a_backward_pass_on_one_rank_ends_in_a_report_that_names_no_sync(run, then):
-    job = run(2, SCRIPTS / "passes_alone.py", then)
+@pytest.mark.parametrize("thread", ["main", "autograd"])
+@pytest.mark.parametrize(("then", "report"), [("barrier", "Deadlock"), ("end", "Rank 1 has exited")])
+def test_a_backward_pass_on_one_rank_ends_in_a_report_that_names_no_sync(run, then, report, thread):
+    job = run(2, SCRIPTS / "passes_alone.py", then, thread)
     assert job.status != 0
+    assert report in job.err
     assert "with optimizer.no_sync():" in job.err

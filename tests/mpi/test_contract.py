@@ -129,7 +129,7 @@ def after_a_discarded_pass(script, step):
 
 def assigned_after_a_discarded_pass(script, step):
     script.loss(99).backward()
-    script.model.zero_grad()
+    script.optimizer.zero_grad()
     assigned(script, step)
 
 
@@ -238,6 +238,16 @@ def test_a_sum_is_taken_once_however_the_gradients_come_about(passes):
             passes(each, step)
             each.optimizer.step()
     assert_trained_alike(script, alone, None)
+
+
+@several_ranks
+def test_a_sum_with_a_term_of_each_rank_is_not_summed_again():
+    def add_own_term(script, step):
+        for parameter in script.model.parameters():
+            parameter.grad = parameter.grad + hvd.rank()
+
+    with pytest.raises(ValueError, match="edited the mean gradient differently"):
+        exact(op=hvd.Sum).train([0], add_own_term)
 
 
 @several_ranks

@@ -33,13 +33,13 @@ MISTAKES = {
         "pass that only some ranks run inside `with optimizer.no_sync():`, and skip a step on all ranks or on none."
     ),
     Mistake.UNEVEN_DISCARD: (
-        "Some ranks have discarded the mean gradient, and others have kept it. Decide by the mean, which is the same "
-        "on all ranks, or run a pass that a rank may discard alone inside `with optimizer.no_sync():`."
+        "Some ranks have discarded the mean gradient or replaced it, and others have kept it. Do the same on all "
+        "ranks, or run a pass that a rank may discard alone inside `with optimizer.no_sync():`."
     ),
     Mistake.UNEVEN_EDIT: (
-        "The ranks have edited the mean gradient differently. To edit each rank's own gradient, run the backward pass "
-        "inside `with optimizer.no_sync():`. If a rank may have run fewer passes than backward_passes_per_step, call "
-        "optimizer.synchronize() before the edit."
+        "The ranks have edited the mean gradient differently. Make the same edit, with the same numbers, on all ranks. "
+        "To edit each rank's own gradient, run the backward pass inside `with optimizer.no_sync():`. If a rank may "
+        "have run fewer passes than backward_passes_per_step, call optimizer.synchronize() before the edit."
     ),
 }
 UNDECLARED = (

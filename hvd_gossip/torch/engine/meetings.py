@@ -18,8 +18,9 @@ from hvd_gossip.utils.torch_internals import backward_id, call_after_backward
 __all__ = ["Meetings"]
 
 ADVICE = (
-    " backward() ends with the mean gradient, so it waits for all ranks. If a pass runs, or reaches an optimizer, only "
-    "on some ranks, run it inside `with optimizer.no_sync():`. Call hvd.join() on a rank that has run out of data."
+    " backward() ends with the mean gradient, so it waits for all ranks. If a pass runs only on some ranks, or reaches "
+    "different optimizers, run it inside `with optimizer.no_sync():` for each optimizer. Call hvd.join() on a rank "
+    "that has run out of data."
 )
 
 _numbers = itertools.count()

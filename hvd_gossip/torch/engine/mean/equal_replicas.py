@@ -119,8 +119,8 @@ class EqualReplicas:
             self._warn_once(
                 "replicas",
                 "The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
-                f"the replica of rank {root}. Writes to parameters and the random numbers of "
-                f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, use a graph.",
+                f"the replica of rank {root}. Writes to parameters, edits of the mean gradient and the random numbers "
+                f"of {type(optimizer).__name__} must be the same on all ranks. Otherwise, use a graph.",
             )
         return counts[root]
 

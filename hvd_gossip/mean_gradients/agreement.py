@@ -250,6 +250,7 @@ class Agreement:
     def _meet(self, call: Call, step: Step, may_be_assigned: bool = False) -> Tally:
         with self._exchanging():
             vote = self._vote(call, step, may_be_assigned)
+            self._network.traffic.count_allreduce(torch.from_numpy(vote.message), self.ranks.size)
             self.reducer.rounds.rest()
             self._wait(vote, call)
             tally = Tally(Flags(**vote.flags()), **vote.differences(), kinds=vote.bits(), checksum=vote.checksum())
@@ -258,11 +259,9 @@ class Agreement:
         return tally
 
     def _wait(self, vote: Header, call: Call) -> None:
-        traffic = self._network.traffic
-        traffic.count_allreduce(torch.from_numpy(vote.message), self.ranks.size)
         begin = time.perf_counter()
         self.ranks.wait(vote.is_done, f"average its gradients ({call.name})")
-        traffic.waited += time.perf_counter() - begin
+        self._network.traffic.waited += time.perf_counter() - begin
 
     def _vote(self, call: Call, step: Step, may_be_assigned: bool) -> Header:
         writes = self._look().writes
@@ -361,6 +360,7 @@ class Agreement:
         """Compare the gradients, and make them equal. Ranks without a say take those of the others."""
         fingerprint = digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
         numbers = {"all": fingerprint, "with a say": fingerprint if has_a_say else None}
+        # Like the comparison of the replicas, this is not counted as traffic: a resumed job does it in other steps.
         vote = Header(self.ranks, {}, numbers, [has_a_say and kind for kind in self.reducer.kinds()])
         self._wait(vote, STEP)
         count = self._count(has_a_say) if vote.differs("all") else self.ranks.size

@@ -53,8 +53,8 @@ def test_ranks_and_the_simulator_record_the_same_bytes_between_nodes(commands, t
         for kind in ("ranks", "one")
     )
     assert min(expected) > 0
-    # Ranks also vote, and fill their slices up to whole blocks.
-    assert found == pytest.approx(expected, rel=0.02)
+    # Ranks fill their slices up to whole blocks. They also vote, up to twice in a step with about 40 bytes each.
+    assert found == pytest.approx(expected, rel=0.02, abs=2 * 40)
 
 
 @pytest.mark.exhaustive

@@ -94,11 +94,11 @@ def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run,
 
 
 @pytest.mark.parametrize("step", [0, 2])
-def test_the_report_names_a_norm_that_one_rank_reads_alone(run, step):
-    job = run(2, SCRIPTS / "reads_a_norm_alone.py", step)
+def test_the_report_names_clipping_that_one_rank_does_alone(run, step):
+    job = run(2, SCRIPTS / "clips_alone.py", step)
     assert job.status != 0
     (line,) = [line for line in job.err.splitlines() if "Deadlock" in line]
-    assert re.search(r"get_total_norm .* Call it on every rank, or call optimizer\.synchronize", line)
+    assert re.search(r"clip_grad_norm_ .* on some ranks only, call optimizer\.synchronize", line)
     assert "optimizer.step" not in line
 
 

@@ -1,4 +1,4 @@
-"""In the given step, rank 0 alone reads the norm of the gradients, and then all ranks average their losses."""
+"""In the given step, rank 0 alone clips gradients that are still local, and then all ranks average their losses."""
 
 import sys
 
@@ -12,8 +12,9 @@ optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()))
 for step in range(3):
     optimizer.zero_grad()
     loss = model(torch.ones(3)).sum()
-    loss.backward()
+    with optimizer.no_sync():
+        loss.backward()
     if hvd.rank() == 0 and step == int(sys.argv[1]):
-        torch.nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()])
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     hvd.allreduce(loss.detach())
     optimizer.step()

@@ -31,7 +31,7 @@ STAGES = {
     "bind": (TransportChoice, "follow", lambda *_: hvd.rank() == 0),
     "confirm": (recovery, "agree", lambda _, succeeded: hvd.rank() == 0 and succeeded),
     "resume": (recovery, "Loss", lambda *_: hvd.rank() == 0),
-    "rejoin": (SurvivingRunner, "begin_step", lambda runner: hvd.rank() == 0 < runner.rejoin_step <= runner.step_count),
+    "rejoin": (SurvivingRunner, "_follow_script", lambda own: hvd.rank() == 0 < own.rejoin_step <= own.step_count),
 }
 
 

@@ -31,7 +31,7 @@ POINTS = {
     "in the exchange": (BucketMean, "count", 2),
     "after the exchange": (Reducer, "commit", 1),
     "before the report": (GossipEngine, "_report", 1),
-    "before the late mean": (Reducer, "open_late", 1),
+    "before the late mean": (Reducer, "open", 1),
     "in the late mean": (BucketMean, "count", 2),
     "before the update": (Reducer, "receive_late", 1),
     "in the repair": (GossipEngine, "_repair", 1),
@@ -44,13 +44,13 @@ def die_at(point: str) -> None:
     function = getattr(owner, name)
     calls = 0
 
-    def dying(*arguments):
+    def dying(*arguments, **options):
         nonlocal calls
         calls += hvd.rank() == 0 and optimizer.gossip.step_count >= (number + 1) * STEPS_BETWEEN_DEATHS
         if calls == fatal_call:
             report(point)
             os.kill(os.getpid(), signal.SIGKILL)
-        return function(*arguments)
+        return function(*arguments, **options)
 
     setattr(owner, name, dying)
 

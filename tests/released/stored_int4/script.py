@@ -22,7 +22,10 @@ model = torch.nn.Linear(20, 15)
 for parameter in model.parameters():
     torch.nn.init.zeros_(parameter)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5)
-optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression="int4")
+# Each parameter has a pass of its own. Undeclared passes would each be rounded to 4 bits.
+optimizer = hvd.DistributedOptimizer(
+    optimizer, model.named_parameters(), compression="int4", backward_passes_per_step=2
+)
 
 
 def step(number):

@@ -23,12 +23,13 @@ def compile_kernel(*_):
     return []
 
 
-with StopSignal() as stop:
-    votes = VoteSchedule()
-    if sys.argv[1] == "package":
-        assert Kernels("none", "triton", compile_kernel)._try_out(torch.device("cpu"), torch.float32)
-    else:
-        compile_kernel()
-        votes.restart(1)
-    signal.raise_signal(signal.SIGUSR1)
-    print(stop.received == signal.SIGUSR1)
+if __name__ == "__main__":
+    with StopSignal() as stop:
+        votes = VoteSchedule()
+        if sys.argv[1] == "package":
+            assert Kernels("none", "triton", compile_kernel)._try_out(torch.device("cpu"), torch.float32)
+        else:
+            compile_kernel()
+            votes.restart(1)
+        signal.raise_signal(signal.SIGUSR1)
+        print(stop.received == signal.SIGUSR1)

@@ -9,9 +9,8 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise, repeat
-from operator import attrgetter
-from typing import Any, NamedTuple
+from itertools import pairwise
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -31,8 +30,6 @@ PEERS_PER_SCALE = 8
 MAX_SCALE = 4
 MIN_DIRECT_LENGTH = 1 << 17
 """Copying this many values takes a CPU about as long as one more call of a kernel."""
-DTYPE = attrgetter("dtype")
-LAYOUT = attrgetter("layout")
 
 
 def scale_for(peers: int, is_nccl: bool = False) -> int:
@@ -235,8 +232,6 @@ class Buckets:
 
     def find_unplanned(self, indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[int]:
         """Return the places in the list of the gradients that are missing, or not stored like those of `allocators`."""
-        if self._are_all_planned(indices, gradients):
-            return []
         places = []
         for place, (index, gradient) in enumerate(zip(indices, gradients, strict=True)):
             if type(gradient) is not Tensor or gradient.layout is not torch.strided:
@@ -246,13 +241,6 @@ class Buckets:
             if form != self._forms[index] and not self._accept(index, form):
                 places.append(place)
         return places
-
-    def _are_all_planned(self, indices: Sequence[int], gradients: Sequence[Any]) -> bool:
-        """Check the usual case with built-in functions, in half the time of a loop."""
-        if self._is_complex or set(map(type, gradients)) != {Tensor} or set(map(LAYOUT, gradients)) != {torch.strided}:
-            return False
-        forms = zip(map(DTYPE, gradients), map(Tensor.stride, gradients), map(Tensor.is_neg, gradients), repeat(False))
-        return list(forms) == list(map(self._forms.__getitem__, indices))
 
     def _accept(self, index: int, form: tuple[torch.dtype, tuple[int, ...], bool, bool]) -> bool:
         """Return whether a form differs only in the strides of dimensions of size 1, and then expect it from now on."""

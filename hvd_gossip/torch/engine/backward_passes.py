@@ -71,8 +71,8 @@ class BackwardPasses:
         is_local: Whether the script is inside `no_sync`.
         is_strict: Whether extra passes and discarded gradients raise an error.
         allows_discarding: Whether gradients may be discarded although `is_strict` is set.
-        is_lenient: Whether both are accepted although `is_strict` is set.
         ends_with_mean: Whether the last declared pass ends with the mean, and PyTorch's clipping takes it if none has.
+            Extra passes are then accepted although `is_strict` is set.
         is_shared: Whether several ranks step with the same gradient.
         warnings: Warns about what the script does to shared gradients.
         is_unused: Whether no step has followed the last backward pass.
@@ -91,7 +91,6 @@ class BackwardPasses:
         self.is_local = False
         self.is_strict = True
         self.allows_discarding = False
-        self.is_lenient = False
         self._takes_mean = False
         self.ends_with_mean = False
         self.is_shared = False
@@ -120,7 +119,6 @@ class BackwardPasses:
         """Hold the script to the rules of a method."""
         self.is_shared = has_equal_replicas(method)
         self.ends_with_mean = self.is_shared and isinstance(method, MeanGradients)
-        self.is_lenient = self.ends_with_mean
         self._takes_mean = isinstance(method, MeanGradients)
 
     def watch(self, parameters: Sequence[Tensor]) -> None:
@@ -156,7 +154,7 @@ class BackwardPasses:
                 is_new = is_dynamo_compiling() or not passes._in_this_pass or backward_id() > passes._backward_id
                 if is_new and not passes._begin_pass(key, parameter, is_extra):
                     return
-                if is_extra and not passes.is_lenient:
+                if is_extra and not passes.ends_with_mean:
                     passes._check_extra_pass()
                 if passes._receiver is not None:
                     passes._receiver(key)
@@ -172,7 +170,7 @@ class BackwardPasses:
             self.is_captured = True
             self._captured_gradients = []
             return False
-        if is_extra and not self.is_lenient:
+        if is_extra and not self.ends_with_mean:
             self._check_extra_pass()
         listener = self._listener()
         if is_first:
@@ -180,7 +178,7 @@ class BackwardPasses:
             if is_eager and listener and self.ends_with_mean and self._were_removed(key):
                 listener.discard_gradients()
             # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
-            self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
+            self.skipped += self.is_unused and (not self._counts or (is_extra and self.ends_with_mean))
             self.is_unused = True
             self.count += 1
             self._short_group = None

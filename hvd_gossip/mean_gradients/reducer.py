@@ -1,8 +1,7 @@
 """The mean of the gradients, which is taken during the backward pass as far as the script allows.
 
-The hooks of a pass never wait, and never change `.grad`: they send copies, in the hope that these are final. If any
-rank has changed its gradients by the time the mean is needed, all ranks discard it and take it again. So overlap
-changes no result.
+The hooks of a pass never change `.grad`: they send copies, in the hope that these are final. If any rank has changed
+its gradients by the time the mean is needed, all ranks discard it and take it again. So overlap changes no result.
 """
 
 from __future__ import annotations

@@ -174,9 +174,8 @@ class Rounds:
 
     def send_rest(self) -> None:
         """Start the means of all other buckets, if this round has begun in the background."""
-        while self._is_launching and self._unsent:
-            with self._awaited():
-                self._launch_next()
+        if self._is_launching:
+            self._launch_rest()
         while self.has_begun and self._unsent:
             bucket, mean = self._take_next()
             self._submit(mean, *self._read_in_step(bucket))
@@ -189,11 +188,14 @@ class Rounds:
             return False
         while self._unsent and self.can_overlap:
             self.send_next()
-        while self._unsent:
-            with self._awaited():
-                self._launch_next()
+        self._launch_rest()
         self._buckets.end_gathering()
         return True
+
+    def _launch_rest(self) -> None:
+        with self._awaited():
+            while self._unsent:
+                self._launch_next()
 
     def _launch_next(self) -> None:
         """Give the next bucket to a second stream. This keeps NCCL's calls in one order, but waits for all hosts."""

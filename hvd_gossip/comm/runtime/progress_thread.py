@@ -29,6 +29,7 @@ __all__ = [
     "is_main_thread",
     "note_caller",
     "result_of",
+    "standing_in",
 ]
 
 _threads: WeakSet[ProgressThread] = WeakSet()

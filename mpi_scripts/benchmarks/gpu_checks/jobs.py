@@ -19,8 +19,8 @@ import psutil
 from gpu_checks import events
 from gpu_checks.report import Report
 
-START_SECONDS = 120
-"""Time for all ranks to import PyTorch and start MPI."""
+OUTSIDE_SECONDS = 120
+"""The time outside a check, in which all ranks import PyTorch and start MPI, or end."""
 GRACE_SECONDS = 3
 POLL_SECONDS = 0.2
 MAX_NOTES = 500
@@ -70,7 +70,7 @@ class JobRun:
         self._checks = list(job.checks)
         self._begun = 0
         self._error = ""
-        self._enter(None, START_SECONDS)
+        self._enter(None, OUTSIDE_SECONDS)
 
     def _enter(self, check: str | None, seconds: float) -> None:
         self._current = check
@@ -102,7 +102,7 @@ class JobRun:
 
     def _attempt(self) -> str | None:
         """Run the remaining checks, and return what has gone wrong with the job, if anything."""
-        self._enter(None, START_SECONDS)
+        self._enter(None, OUTSIDE_SECONDS)
         self._error = ""
         command = [*self._job.command, f"--first={self._begun}", f"--seconds={self._limits.check_seconds}"]
         try:
@@ -172,7 +172,7 @@ class JobRun:
     def _end_check(self) -> None:
         if self._current:
             self._report.write(f"TIME {self._current}: {time.monotonic() - self._since:.1f} s")
-        self._enter(None, self._limits.check_seconds)
+        self._enter(None, OUTSIDE_SECONDS)
 
 
 def read_lines(pipe: IO[str], lines: queue.SimpleQueue[str | None]) -> None:

@@ -19,10 +19,11 @@ from hvd_gossip.balance.monitor import REMEDIES, Obstacle, Remedy, StepMonitor, 
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.script_group import ScriptGroup
-from hvd_gossip.compression.base import all_finite
 from hvd_gossip.compression.fingerprints import checksums
+from hvd_gossip.ddp.fusion import Fusion
+from hvd_gossip.ddp.means import Members, VectorMean, average_parts, match_means
 from hvd_gossip.mean_gradients import payoff
-from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
+from hvd_gossip.mean_gradients.exchange import Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
@@ -36,6 +37,7 @@ from hvd_gossip.utils.torch_internals import (
     is_in_backward,
     local_tensor,
     sparse_entries,
+    waits_only_at_end,
 )
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -43,7 +45,8 @@ __all__ = ["Int4State"]
 
 logger = get_logger(__name__)
 
-FORMAT = 1
+FORMAT = 2
+"""Format 1 has no fused buckets."""
 COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4, "none": None}
 HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
 HOOK_REMEDIES = REMEDIES | {
@@ -53,38 +56,8 @@ HOOK_REMEDIES = REMEDIES | {
 PIECE_LENGTH = 12 << 20
 """Longer buckets, such as DDP's first one, are averaged in pieces to bound the memory. This is part of the format."""
 
-Members = tuple[int, ...]
-"""The parameters of a bucket, numbered in the order in which the hook has first seen them."""
-
 _exact_parameters = WeakIdKeyDictionary()
 """The parameters for which L-BFGS has begun a step."""
-
-
-class VectorMean:
-    """Takes the mean of one bucket in each step.
-
-    Attributes:
-        age: the number of means in 4 bits so far, or None until a finite mean has shown the scales.
-        is_loaded: whether its state comes from a checkpoint.
-    """
-
-    def __init__(self, network: Network, length: int) -> None:
-        self.length = length
-        self.age: int | None = None
-        self.is_loaded = False
-        self.pieces = [BucketMean(network) for _ in range(0, length, PIECE_LENGTH)]
-
-    @torch.no_grad()
-    def run(self, vector: Tensor) -> None:
-        """Replace a vector by its mean."""
-        pieces = vector.split(PIECE_LENGTH)
-        for mean, values in zip(self.pieces, pieces, strict=False):
-            mean.run(values, has_sizes=self.age is not None)
-            mean.take(values.detach, self.age or 0)
-        if self.age is not None:
-            self.age += 1
-        elif all(map(all_finite, pieces)):
-            self.age = 0
 
 
 class Int4State:
@@ -141,11 +114,13 @@ class Int4State:
             self._connection = self._connect(gradients.device, parameters)
         group, network = self._connection
         if self._loaded is not None:
-            self._load(self._loaded, group, network)
+            self._load(upgrade(self._loaded), group, network)
             self._loaded = None
         if not accelerator.is_capturing(gradients):
             self._time_bucket(gradients, is_last)
         if network.packed_depth is None or group.size == 1 or gradients.is_sparse or self._is_exact(parameters):
+            if is_last:
+                self._fusion.send(self._prepare)
             sent = sparse_entries(gradients)[1] if gradients.is_sparse else gradients
             self._traffic.count_allreduce(sent, group.size)
             return group.start_mean(gradients)
@@ -154,7 +129,7 @@ class Int4State:
                 "The 4-bit hook cannot be captured in a CUDA graph, because its state moves in each step. Capture only "
                 "the model, with torch.cuda.make_graphed_callables."
             )
-        return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
+        return self._fusion.add(gradients, parameters, is_last, self._prepare)
 
     def _is_exact(self, parameters: Sequence[object]) -> bool:
         if not _exact_parameters or not any(parameter in _exact_parameters for parameter in tensors_of(parameters)):
@@ -204,7 +179,11 @@ class Int4State:
 
     def _connect(self, device: torch.device, parameters: Sequence[object]) -> tuple[ScriptGroup, Network]:
         group = ScriptGroup(self.process_group, device)
-        compressions, replicas = zip(*group.allgather((self.compression, checksums_of(parameters))), strict=True)
+        models = find_data_parallel(parameters[0])
+        # A hook of the script's that calls ours might wait for a bucket that is held back.
+        may_fuse = len(models) == 1 and waits_only_at_end(models[0], "int4_hook")
+        reports = group.allgather((self.compression, checksums_of(parameters), may_fuse))
+        compressions, replicas, all_may_fuse = zip(*reports, strict=True)
         if len(set(compressions)) > 1:
             raise ValueError("The ranks have passed different values of `compression` to Int4State.")
         # Replicas may differ for a moment, as in sharpness-aware training.
@@ -214,7 +193,8 @@ class Int4State:
                 "model. Pass the group that DistributedDataParallel uses, or start all replicas from the same weights."
             )
         self._monitor.connect(GroupMaxima(group))
-        for model in find_data_parallel(parameters[0]):
+        self._fusion = Fusion(group, models[0] if all(all_may_fuse) else None)
+        for model in models:
             if any(True for _ in model.buffers()):
                 model.register_forward_pre_hook(wait_for_buffers)
         backend = BatchBackend(group)
@@ -226,8 +206,10 @@ class Int4State:
             logger.info(describe(self.compression, len(set(group.nodes))))
         return group, network
 
-    def _prepare(self, vector: Tensor, parameters: Sequence[Any], network: Network) -> Callable[[], None]:
-        """Return the function that averages a bucket."""
+    def _prepare(self, buckets: Sequence[Tensor], parameters: Sequence[Any]) -> Callable[[], None]:
+        """Return the function that averages some buckets together."""
+        vectors = list(map(as_real, buckets))
+        lengths = [vector.numel() for vector in vectors]
         is_new = id(parameters[0]) not in self._numbers
         ids = list(map(id, parameters))
         for identity, parameter in zip(ids, parameters, strict=True):
@@ -236,17 +218,22 @@ class Int4State:
         members = tuple([self._numbers[identity][0] for identity in ids])
         if is_new:
             self._first_buckets.add(members)
-        if members in self._means and self._means[members].length == len(vector):
-            return partial(self._means[members].run, vector)
+        if members in self._means and self._means[members].lengths == lengths:
+            return partial(self._means[members].run, vectors)
         old = {key: mean for key, mean in self._means.items() if not set(members).isdisjoint(key)}
-        if members in self._first_buckets and (parts := match_means(vector, parameters, members, old)):
+        if members in self._first_buckets and (parts := match_means(vectors, parameters, members, old)):
             return partial(average_parts, parts)
         if any(mean.is_loaded for mean in old.values()):
             self._tell_of_misfit("this model's buckets")
         for key in old:
             del self._means[key]
-        self._means[members] = VectorMean(network, len(vector))
-        return partial(self._means[members].run, vector)
+        self._means[members] = self._create_mean(lengths)
+        return partial(self._means[members].run, vectors)
+
+    def _create_mean(self, lengths: Sequence[int]) -> VectorMean:
+        assert self._connection is not None
+        _, network = self._connection
+        return VectorMean(network, lengths, max(PIECE_LENGTH, 2 * self._fusion.length))
 
     # Checkpoints
 
@@ -258,8 +245,14 @@ class Int4State:
         buckets = []
         for members, mean in sorted(self._means.items()):
             pieces = [piece.state_dict() for piece in mean.pieces]
-            buckets.append({"members": list(members), "length": mean.length, "age": mean.age, "pieces": pieces})
-        return {"format": FORMAT, "rank": [group.rank, group.size], "share": network.share, "buckets": buckets}
+            buckets.append({"members": list(members), "lengths": mean.lengths, "age": mean.age, "pieces": pieces})
+        return {
+            "format": FORMAT,
+            "rank": [group.rank, group.size],
+            "share": network.share,
+            "fused_length": self._fusion.length,
+            "buckets": buckets,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state in the next backward pass. Once training has begun, all ranks must call this.
@@ -273,10 +266,10 @@ class Int4State:
         """
         if not isinstance(state, Mapping):
             raise TypeError(f"Expected the result of Int4State.state_dict(), but got {type(state).__name__}.")
-        if state and (state.get("format") != FORMAT or not {"rank", "share", "buckets"} <= state.keys()):
+        if state and (state.get("format") not in (1, FORMAT) or not {"rank", "share", "buckets"} <= state.keys()):
             raise ValueError(
-                f"Expected the result of Int4State.state_dict() in format {FORMAT}, but got a dictionary with the keys "
-                f"{list(state)[:4]} and the format {state.get('format')}."
+                f"Expected the result of Int4State.state_dict() in format 1 or {FORMAT}, but got a dictionary with the "
+                f"keys {list(state)[:4]} and the format {state.get('format')}."
             )
         self._loaded = state
         self._has_told = False
@@ -284,16 +277,18 @@ class Int4State:
     def _load(self, state: Mapping[str, Any], group: ScriptGroup, network: Network) -> None:
         """Take a state, on all ranks together. Ranks with different scales would decode different means."""
         buckets = state.get("buckets", []) if list(state.get("share", ())) == network.share else []
-        outline = repr([(bucket["members"], bucket["length"], bucket["age"]) for bucket in buckets])
+        outline = repr([(b["members"], b["lengths"], b["age"], state["fused_length"]) for b in buckets])
         reports = group.allgather((bool(state), outline, network.share[0], checksums_of_sizes(buckets)))
         have_state, outlines, places, sums = zip(*reports, strict=True)
         self._means = {}
         if len(set(outlines)) > 1 or len(set(zip(places, sums, strict=True))) > len(set(places)):
             buckets = []
+        if not self._fusion.adopt(state["fused_length"] if buckets else None):
+            buckets = []
         if any(have_state) and not buckets and network.packed_depth is not None:
             self._tell_of_misfit("all ranks")
         for bucket in buckets:
-            mean = VectorMean(network, bucket["length"])
+            mean = self._create_mean(bucket["lengths"])
             mean.age = bucket["age"]
             mean.is_loaded = True
             for piece, entry in zip(mean.pieces, bucket["pieces"], strict=True):
@@ -314,6 +309,14 @@ class Int4State:
         self.load_state_dict(state["state"])
         if state["has_own_group"]:
             warn_user("A pickled Int4State has lost its process group. Set `state.process_group` before you use it.")
+
+
+def upgrade(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a state in the current format."""
+    if state.get("format") != 1:
+        return state
+    buckets = [{**bucket, "lengths": [bucket["length"]]} for bucket in state["buckets"]]
+    return {**state, "format": FORMAT, "fused_length": 0, "buckets": buckets}
 
 
 @cache
@@ -387,27 +390,3 @@ def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:
 def checksums_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> tuple[int, ...]:
     sizes = [piece["sizes"] for bucket in buckets for piece in bucket["pieces"]]
     return tuple(checksums(tensor for tensor in sizes if tensor is not None))
-
-
-def match_means(
-    vector: Tensor, parameters: Sequence[Any], members: Members, means: Mapping[Members, VectorMean]
-) -> list[tuple[VectorMean, list[Tensor]]]:
-    """Return each mean with its gradients in a bucket, or nothing unless these means cover exactly that bucket.
-
-    A new DistributedDataParallel has other buckets in its first step than those that a loaded state belongs to.
-    """
-    if len(members) == 1 or sorted(member for key in means for member in key) != sorted(members):
-        return []
-    lengths = [parameter.numel() * (2 if parameter.is_complex() else 1) for parameter in parameters]
-    if sum(lengths) != len(vector):
-        return []
-    gradients = dict(zip(members, vector.split(lengths), strict=True))
-    parts = [(mean, [gradients[member] for member in key]) for key, mean in sorted(means.items())]
-    return parts if all(mean.length == sum(map(len, views)) for mean, views in parts) else []
-
-
-def average_parts(parts: Sequence[tuple[VectorMean, list[Tensor]]]) -> None:
-    for mean, views in parts:
-        vector = torch.cat(views)
-        mean.run(vector)
-        torch._foreach_copy_(views, vector.split(list(map(len, views))))

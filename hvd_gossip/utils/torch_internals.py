@@ -112,6 +112,7 @@ __all__ = [
     "uncompiled",
     "unfinished_collectives",
     "version_of",
+    "waits_only_at_end",
     "wrap_checkpoint_loads",
     "wrap_gradient_function",
     "wrap_trainer_checkpoints",
@@ -338,6 +339,12 @@ def broadcast_buffers_early(model: Any) -> None:
             model._sync_buffers()
             # The forward pass sets this again when it ends.
             model.require_forward_param_sync = False
+
+
+def waits_only_at_end(model: Any, hook_name: str) -> bool:
+    """Return whether a DistributedDataParallel gives all of its buckets to this very hook before it waits for one."""
+    hooks = [getattr(hook, "__name__", "") for hook, _ in getattr(model, "_comm_hooks", ())]
+    return hooks == [hook_name] and not getattr(model, "skip_all_reduce_unused_params", False)
 
 
 def has_averaged(model: Any) -> bool:

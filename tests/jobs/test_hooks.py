@@ -5,7 +5,7 @@ from harness import SCRIPTS
 
 CHECKS = [
     ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow", "balanced", "buffers", "thread"),
-    ("resuming", "stored", "groups", "hsdp", "sam", "lbfgs", "payoff", "peek", "mistakes"),
+    ("resuming", "stored", "groups", "hsdp", "sam", "lbfgs", "payoff", "peek", "mistakes", "fusion"),
 ]
 
 

@@ -23,7 +23,7 @@ from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
-from hvd_gossip.ddp import Int4State, int4_hook
+from hvd_gossip.ddp import Int4State, int4_hook, state as hook_state
 from hvd_gossip.mean_gradients import baseline, buckets, reducer
 from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
@@ -200,6 +200,30 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
         assert (costs.peak - before) / (4 * PARAMETERS) <= most_copies(here.size)
     assert group.held_back == 0
     assert torch.equal(torch.stack(buffers).cpu(), expected[-1, :, 0])
+
+
+@pytest.mark.two_ranks_suffice
+def test_the_hook_fuses_short_buckets_over_nccl(here, cuda, monkeypatch):
+    lengths = [3000, *[700] * 6, 5000, 100]
+    model = nn.ParameterList(torch.zeros(length) for length in lengths)
+    model._comm_hooks = [(int4_hook, None)]
+    monkeypatch.setattr(hook_state, "find_data_parallel", lambda _: [model])
+    mixer = FourBitMixer(here.size)
+    generator = torch.Generator().manual_seed(0)
+    with pretended_process_group(here, monkeypatch) as group:
+        state = Int4State(compression="int4")
+        for _ in range(3):
+            rows = [torch.randn(here.size, length, generator=generator) for length in lengths]
+            buffers = [values[here.rank].to("cuda") for values in rows]
+            cuda.waits.clear()
+            group.batches.clear()
+            futures = [state.average(buffer, [p], p is model[-1]) for buffer, p in zip(buffers, model, strict=True)]
+            mixer.mix(rows)
+        assert cuda.waits == {}
+        fused = [bucket["lengths"] for bucket in state.state_dict()["buckets"]]
+    assert fused == [[3000], [700] * 4, [700] * 2, [5000], [100]]
+    assert len(group.batches) == 2 * len(fused)
+    assert all(torch.equal(future.value().cpu(), means[0]) for future, means in zip(futures, rows, strict=True))
 
 
 def test_maxima_over_nccl_do_not_wait_for_the_gpu(here, cuda, monkeypatch):

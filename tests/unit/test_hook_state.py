@@ -23,7 +23,7 @@ def test_unknown_arguments_are_refused():
 
 
 @pytest.mark.parametrize(
-    "state", [{"state": {}, "param_groups": []}, {"format": 2, "rank": 0, "share": 0, "buckets": 0}]
+    "state", [{"state": {}, "param_groups": []}, {"format": 3, "rank": 0, "share": 0, "buckets": 0}]
 )
 def test_other_states_are_refused(state):
     with pytest.raises(ValueError, match="Expected the result of Int4State.state_dict"):

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.checkpoint import checkpoint
 
@@ -71,6 +72,14 @@ def test_is_scheduler_wrapper():
     assert not internals.is_scheduler_wrapper(lambda: None, torch.optim.SGD)
     torch.optim.lr_scheduler.ConstantLR(optimizer)
     assert internals.is_scheduler_wrapper(optimizer.step, torch.optim.SGD)
+
+
+@pytest.mark.parametrize(("skips", "name"), [(False, "allreduce_hook"), (True, "allreduce_hook"), (False, "other")])
+@pytest.mark.usefixtures("mesh")
+def test_waits_only_at_end(skips, name):
+    model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), skip_all_reduce_unused_params=skips)
+    model.register_comm_hook(None, allreduce_hook)
+    assert internals.waits_only_at_end(model, name) == (name == "allreduce_hook" and not skips)
 
 
 def test_count_tensors():

@@ -26,7 +26,7 @@ from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import store_and_timeout
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["Caller", "ScriptGroup"]
+__all__ = ["Caller", "Promise", "ScriptGroup"]
 
 TAG = 0x4B175
 """Keeps our messages apart from those of the script over Gloo. NCCL has no tags."""
@@ -70,6 +70,14 @@ class Caller(NamedTuple):
 class Entry(NamedTuple):
     caller: Caller
     value: Any
+
+
+class Promise(NamedTuple):
+    """A tensor that an exchange will write, the future that it completes, and the one that the caller waits for."""
+
+    values: Tensor
+    source: Future[Any]
+    future: Future[Tensor]
 
 
 HOOK = Caller("exchange the settings of the 4-bit hook")
@@ -158,30 +166,42 @@ class ScriptGroup:
         return work.get_future().then(lambda future: future.value()[0])
 
     def start(self, exchange: Callable[[], object], values: Tensor) -> Future[Tensor]:
-        """Start a function that calls `batch` and writes a tensor, beside the computation.
+        """Start a function that calls `batch` and writes a tensor, beside the computation."""
+        promise = self.promise(values)
+        self.fulfill(exchange, [promise])
+        return promise.future
+
+    def promise(self, values: Tensor) -> Promise:
+        """Return the future of a tensor whose exchange has not started yet."""
+        source: Future[Any] = Future(devices=[values.device] if values.is_cuda else None)
+        # C++ would take an exception for the result, unless a callback raises it.
+        return Promise(values, source, source.then(lambda done: done.value()) if self.blocks_host else source)
+
+    def fulfill(self, exchange: Callable[[], object], promises: Sequence[Promise]) -> None:
+        """Do what `start` does, for several tensors on one device.
 
         NCCL gets its calls from this thread, so that they keep their order among those of the script.
         """
-        future: Future[Any] = Future(devices=[values.device] if values.is_cuda else None)
 
         def run() -> None:
+            accelerator.keep_for_current_stream(tuple(promise.values for promise in promises[1:]))
             exchange()
-            future.set_result(values)
+            for promise in promises:
+                promise.source.set_result(promise.values)
 
-        task = accelerator.enqueued_beside(run, values)
+        task = accelerator.enqueued_beside(run, promises[0].values)
         if not self.blocks_host:
             task()
-            return future
+            return
 
         def run_in_thread() -> None:
             try:
                 task()
             except Exception as error:
-                future.set_exception(error)
+                for promise in promises:
+                    promise.source.set_exception(error)
 
         _thread.submit(run_in_thread)
-        # C++ would take an exception for the result, unless a callback raises it.
-        return future.then(lambda done: done.value())
 
     def batch(self, sent: Messages, received: Messages, key: int = 0) -> Callable[[], None]:
         """Start messages, and return a function that waits for them, to be called once."""

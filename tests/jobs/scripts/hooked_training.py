@@ -23,12 +23,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from hvd_gossip.comm.transport import batches, script_group
-from hvd_gossip.ddp import BalancedLoader, Int4State, int4_hook, register_fsdp_hook, state as state_module
+from hvd_gossip.ddp import BalancedLoader, Int4State, fusion, int4_hook, register_fsdp_hook, state as state_module
 from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.utils import timer
 from hvd_gossip.utils.torch_internals import call_after_backward
 
+RELEASED = Path(__file__).parents[2] / "released"
 STEPS = range(8)
 NODES = {"own": [0, 1, 2, 3], "pairs": [0, 0, 1, 1], "uneven": [0, 1, 1, 1], "one": [0, 0, 0, 0]}
 
@@ -242,8 +243,7 @@ def check_resuming():
 
 def check_stored():
     """A state of format 1, as `check_resuming` saves it on rank 0, is taken and continued."""
-    path = Path(__file__).parents[2] / "released" / "int4_state_format_1.pt"
-    stored = torch.load(path, weights_only=True)
+    stored = torch.load(RELEASED / "int4_state_format_1.pt", weights_only=True)
     script = Script(Int4State())
     script.state.load_state_dict(stored)
     assert_trained_alike(script.train(STEPS), Script().train(STEPS))
@@ -252,6 +252,62 @@ def check_stored():
     for other in (Script(Int4State(), bucket_cap_mb=25), Script(Int4State(), nn.Linear(12, 1))):
         other.state.load_state_dict(stored)
         assert_equal_on_all_ranks(other.train(STEPS))
+
+
+def deep_network():
+    """Return a model with seven buckets, none of which ends with a whole block."""
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(12, 25), *(nn.Linear(25, 25) for _ in range(6)), nn.Linear(25, 1))
+
+
+def start_fused(state=None, hook=int4_hook, **options):
+    """Return a script that has taken a step, and fuses its buckets as it would over NCCL."""
+    script = Script(None, deep_network(), **options)
+    script.state = state or Int4State()
+    script.model.register_comm_hook(script.state, hook)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(fusion, "length_for", lambda *_: 1344)
+        script.train([0])
+    return script
+
+
+def most_fused(state):
+    return max(len(bucket["lengths"]) for bucket in state.state_dict()["buckets"])
+
+
+def check_fusion():
+    """Fusing changes no bit, and a loaded state decides on it."""
+
+    def waiting_hook(state, bucket):
+        future = int4_hook(state, bucket)
+        future.wait()
+        return future
+
+    for name, options in (("own", {}), ("pairs", {"find_unused_parameters": True, "gradient_as_bucket_view": True})):
+        on_nodes(name)
+        scripts = start_fused(**options), start_fused(hook=waiting_hook, **options)
+        for script in scripts:
+            with Join([script.model]):
+                script.train(range(1, 2 + rank))
+        saved = [through_a_file([p.state_dict() for p in (s.model, s.optimizer, s.state)]) for s in scripts]
+        # Join leaves the ranks with different momenta.
+        expected, unfused = (script.train(range(5, 7)) for script in scripts)
+        assert torch.equal(expected, unfused)
+        assert [most_fused(script.state) for script in scripts] == [3, 1]
+        for states, most in zip(saved, (3, 1), strict=True):
+            resumed = Script(Int4State(), deep_network(), **options)
+            for part, state in zip((resumed.model, resumed.optimizer, resumed.state), states, strict=True):
+                part.load_state_dict(state)
+            assert torch.equal(resumed.train(range(5, 7)), expected)
+            assert most_fused(resumed.state) == most
+
+    on_nodes("own")
+    stored = torch.load(RELEASED / "int4_state_format_2.pt", weights_only=True)
+    for hook, ages in ((int4_hook, {4}), (waiting_hook, {0})):
+        state = Int4State()
+        state.load_state_dict(stored)
+        assert_equal_on_all_ranks(start_fused(state, hook).train([1]))
+        assert {bucket["age"] for bucket in state.state_dict()["buckets"]} == ages
 
 
 def check_groups():

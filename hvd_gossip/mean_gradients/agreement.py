@@ -255,7 +255,6 @@ class Agreement:
             self._wait(vote, call)
             tally = Tally(Flags(**vote.flags()), **vote.differences(), kinds=vote.bits(), checksum=vote.checksum())
             self._act(tally, call)
-            self.reducer.forget_writes()
         return tally
 
     def _wait(self, vote: Header, call: Call) -> None:
@@ -274,7 +273,7 @@ class Agreement:
         has_own = self.reducer.rounds.has_own_part or (is_new and not has_replaced)
         if not (has_own or holds_mean) and self.reducer.rounds.may_launch:
             self.reducer.open()
-        is_outdated = has_own and not self.reducer.start(kinds)
+        is_outdated = has_own and not self.reducer.start()
         if has_own and self.edits:
             self.edits.look(self.reducer.changed)
         is_step = call.occasion is Occasion.STEP

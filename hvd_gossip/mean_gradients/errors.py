@@ -37,7 +37,7 @@ def split_key(key: str) -> tuple[str, int]:
 def find_errors(errors: Mapping[str, Tensor], key: str, sizes: Tensor) -> Tensor:
     """Return the errors of the piece with this key and these sizes, with zeros where there are none."""
     if has_piece(errors, key, sizes.numel()):
-        return errors[key].to(sizes.device)
+        return errors[key] if errors[key].device == sizes.device else errors[key].to(sizes.device)
     found = torch.zeros_like(sizes, dtype=torch.bfloat16)
     for part, stored in overlaps(found, key, errors):
         part.copy_(stored)

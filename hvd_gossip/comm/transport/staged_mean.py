@@ -130,7 +130,7 @@ class StagedMean(ABC):
             blocks = group.owners * units * self.aligned_blocks
             # The stages between nodes run inside a piece, and have to see a rank's whole slice.
             end = vector.numel() if group.is_node else begin + blocks * wire_format.block_length
-            values = vector[begin:end]
+            values = vector if begin == 0 and end >= vector.numel() else vector[begin:end]
             yield Piece(wire_format, values, values, (0, 0))
             begin = end
             place = place.after(blocks)

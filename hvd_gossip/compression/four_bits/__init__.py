@@ -95,7 +95,7 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
     assert errors.numel() == sizes.numel() == count_blocks(values.numel()) * BLOCK
     packed = allocate_packed(sizes)
     new_errors = torch.empty_like(errors)
-    if fused := KERNELS.triton(values.device, values.dtype):
+    if fused := fused_kernels(values):
         fused.pack(packed, new_errors, values, errors, sizes)
         return packed, new_errors
     for at, place in pieces(values.numel(), BLOCK_BYTES):
@@ -110,7 +110,7 @@ def add_up(
     assert errors.numel() == sizes.numel() == parts.shape[1] // BLOCK_BYTES * BLOCK
     packed = allocate_packed(sizes) if out is None else out
     new_errors = torch.empty_like(errors)
-    if fused := KERNELS.triton(parts.device):
+    if fused := fused_kernels(parts):
         fused.add_up(packed, new_errors, parts, factor, errors, sizes)
         return packed, new_errors
     for at, place in pieces(sizes.numel(), BLOCK_BYTES):
@@ -124,7 +124,7 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | 
         out = torch.empty_like(sizes, dtype=torch.float32)
     assert sizes.numel() == packed.numel() // BLOCK_BYTES * BLOCK == count_blocks(out.numel()) * BLOCK
     growth = None if age is None else growth_at(age)
-    if fused := KERNELS.triton(out.device, out.dtype):
+    if fused := fused_kernels(out):
         fused.unpack(out, packed, sizes, growth)
         return out
     kernels = plain_kernels(packed)
@@ -143,7 +143,7 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
     They do not depend on its tops. So they ignore the loss scale, and an outlier is no more than the highest level.
     """
     assert sizes.numel() == packed.numel() // BLOCK_BYTES * BLOCK
-    if fused := KERNELS.triton(packed.device):
+    if fused := fused_kernels(packed):
         fused.unpack(None, packed, sizes, growth_at(age))
         return
     for at, place in pieces(sizes.numel(), BLOCK_BYTES):
@@ -186,6 +186,14 @@ def in_float32(values: Tensor) -> Tensor:
 
 
 # The choice of kernels
+
+
+def fused_kernels(vector: Tensor) -> ModuleType | None:
+    """Return the kernels that take all of these values or packed blocks in one call, if there are any."""
+    is_packed = vector.dtype == torch.uint8
+    if fused := KERNELS.triton(vector.device, torch.float32 if is_packed else vector.dtype):
+        return fused
+    return cpu if plain_kernels(vector) is cpu and (is_packed or is_in_float32(vector)) else None
 
 
 def plain_kernels(tensor: Tensor) -> ModuleType:

@@ -36,7 +36,7 @@ def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, siz
 def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> None:
     """Write the packed sum of the rows of a matrix times a factor, and what is rounded away."""
     tensors = map(address, (packed, new_errors, parts, errors, sizes))
-    members = ctypes.c_size_t(len(parts))
+    members = ctypes.c_size_t(parts.shape[0])
     stride = ctypes.c_size_t(parts.stride(0))
     library().add_up(*tensors, blocks_of(sizes), members, stride, ctypes.c_float(factor))
 

@@ -1,7 +1,9 @@
-"""Cuts gradients into buckets, which are flat copies that are made and written back in bulk.
+"""Cuts gradients into buckets, which are flat copies. Views of a bucket's mean then replace its gradients.
 
 The place of each gradient is planned once. A step then hands whole lists of tensors to PyTorch's `_foreach`
 operators, and copies a gradient on its own only if it is stored differently from the plan.
+
+A mean is copied back only where the script could notice a view: it holds the gradient, or keeps gradients across steps.
 """
 
 from __future__ import annotations
@@ -17,8 +19,10 @@ from torch import Tensor
 
 from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
-from hvd_gossip.mixing.layout import Layout
+from hvd_gossip.mixing.layout import Layout, kind_of
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.tensors import is_packed
+from hvd_gossip.utils.torch_internals import count_tensors, owns_gradient
 
 __all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "scale_for"]
 
@@ -28,8 +32,10 @@ MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
 PEERS_PER_SCALE = 8
 MAX_SCALE = 4
-MIN_DIRECT_LENGTH = 1 << 17
-"""Copying this many values takes a CPU about as long as one more call of a kernel."""
+MIN_VIEW_LENGTH = 1 << 13
+"""Copying this many values takes about as long as replacing a gradient by a view."""
+MIN_VIEWED_PART = 0.9
+"""Views keep their whole bucket alive, so they have to fill this fraction of it."""
 
 
 def scale_for(peers: int, is_nccl: bool = False) -> int:
@@ -72,6 +78,9 @@ class Bucket(NamedTuple):
         end: The end of the range.
         parts: The ranges of the gradients that lie in it.
         members: The index of each part's parameter.
+        parameters: These parameters.
+        kinds: Their planned shapes, dtypes and devices.
+        split: The numbers of the parts that are not whole.
         places: The arguments of `as_strided` for each part, and then for each padding.
     """
 
@@ -80,13 +89,31 @@ class Bucket(NamedTuple):
     end: int
     parts: tuple[Part, ...]
     members: list[int]
+    parameters: list[Tensor]
+    kinds: list[tuple[torch.Size, torch.dtype, torch.device]]
+    split: list[int]
     places: list[tuple[Sequence[int], Sequence[int], int]]
+
+    def fits(self) -> bool:
+        """Return whether the parameters still have their planned shapes, dtypes and devices."""
+        return list(map(kind_of, self.parameters)) == self.kinds
+
+    def suits_views(self) -> bool:
+        """Return whether replacing its whole gradients by views saves time, and costs little memory."""
+        lengths = [part.end - part.begin for part in self.parts if part.is_whole]
+        least = max(MIN_VIEWED_PART * (self.end - self.begin), MIN_VIEW_LENGTH * len(lengths))
+        return len(self.parts) > 1 and sum(lengths) >= least
 
     def pair_up(self, views: list[Tensor], gradients: Sequence[Tensor | None]) -> tuple[list[Tensor], list[Tensor]]:
         """Return the views and the matching ranges of the members' gradients, leaving out the missing gradients."""
-        present = [view for view, gradient in zip(views, gradients, strict=False) if gradient is not None]
-        pairs = zip(self.parts, gradients, strict=True)
-        return present, [g if part.is_whole else part.of(g) for part, g in pairs if g is not None]
+        ranges = list(gradients)
+        for number in self.split:
+            if (gradient := ranges[number]) is not None:
+                ranges[number] = self.parts[number].of(gradient)
+        present = [values for values in ranges if values is not None]
+        if len(present) == len(ranges):
+            return views[: len(ranges)], present
+        return [view for view, values in zip(views, ranges, strict=False) if values is not None], present
 
 
 class Buckets:
@@ -100,6 +127,7 @@ class Buckets:
 
     Attributes:
         all: The buckets, in the order in which a backward pass probably fills them.
+        lenders: Those whose views may replace their gradients, by their `id`.
         members: The parameters of each dtype and device.
         allocators: For each gradient, a function that returns an empty tensor that is stored as planned.
     """
@@ -128,7 +156,10 @@ class Buckets:
         buffers = range(len(self._layout.kinds))
         buckets = [bucket for buffer in buffers for bucket in self._cut(buffer, scale * MAX_BUCKET_LENGTH)]
         self.all = sorted(buckets, key=lambda bucket: -min(bucket.members, default=0))
-        self._kept: dict[tuple[int, int], Tensor] = {}
+        self.lenders = {id(bucket): bucket for bucket in self.all if bucket.suits_views()}
+        self._kept: dict[int, Tensor] = {}
+        # The memory of each bucket's last views, and the number of our own tensors that use it.
+        self._lent: dict[int, tuple[weakref.ref[torch.UntypedStorage], int]] = {}
 
     def _cut(self, buffer: int, limit: int) -> list[Bucket]:
         dtype, _ = self._layout.kinds[buffer]
@@ -156,18 +187,27 @@ class Buckets:
             places.append((slot.shape, slot.stride, offset) if part.is_whole else ((length,), (1,), offset))
             if part.padding:
                 paddings.append(((part.padding // width,), (1,), offset + length))
-        return Bucket(buffer, begin, end, parts, [part.member for part in parts], [*places, *paddings])
+        members = [part.member for part in parts]
+        parameters = [self.parameters[member] for member in members]
+        dtype, device = self._layout.kinds[buffer]
+        kinds = [(self._slots[member].shape, dtype, device) for member in members]
+        split = [number for number, part in enumerate(parts) if not part.is_whole]
+        return Bucket(buffer, begin, end, parts, members, parameters, kinds, split, [*places, *paddings])
 
-    def fit(self, indices: Sequence[int]) -> bool:
-        """Return whether some parameters still have their planned shapes, dtypes and devices."""
-        return all(self._layout.fits(index, self.parameters[index]) for index in indices)
+    def fits(self, index: int) -> bool:
+        """Return whether a parameter still has its planned shape, dtype and device."""
+        return self._layout.fits(index, self.parameters[index])
 
     def memory_for(self, bucket: Bucket) -> Tensor:
         """Return a vector for the real numbers of a bucket.
 
         On a GPU, it lives only as long as it is needed. Main memory is kept, because new pages are slow.
         """
-        key = bucket.buffer, bucket.begin
+        key = id(bucket)
+        if key in self._lent and is_in_use(*self._lent.pop(key)):
+            # The script keeps gradients. Each further one would keep a whole bucket alive.
+            self.lenders.pop(key, None)
+            self._kept.pop(key, None)
         if key in self._kept:
             return self._kept[key]
         dtype, device = self._layout.kinds[bucket.buffer]
@@ -190,12 +230,25 @@ class Buckets:
             weakref.finalize(memory, self._views.pop, key).atexit = False
         return self._views[key]
 
+    def lend(self, bucket: Bucket, memory: Tensor, receivers: Sequence[Tensor]) -> None:
+        """Replace the whole gradients of a bucket by views of a vector. It is not written again while any is left."""
+        views = self.views(bucket, memory)
+        storage = memory.untyped_storage()
+        is_kept = memory is self._kept.get(id(bucket))
+        self._lent[id(bucket)] = weakref.ref(storage), count_tensors(storage) if is_kept else 0
+        accelerator.keep_for_current_stream(memory)
+        with torch.inference_mode(False):
+            for part, view in zip(bucket.parts, views, strict=False):
+                if part.is_whole:
+                    # A new tensor has a version counter of its own, and counts as a user of the storage.
+                    receivers[part.member].grad = view.data
+
     @torch.no_grad()
     def gather(self, bucket: Bucket) -> Tensor:
         """Return a copy of the gradients of a bucket, with zeros for those that are missing."""
         memory = self.memory_for(bucket)
         views = self.views(bucket, memory)
-        gradients = [self.parameters[member].grad for member in bucket.members]
+        gradients = [parameter.grad for parameter in bucket.parameters]
         for place in self.find_unplanned(bucket.members, gradients):
             if (gradient := gradients[place]) is not None:
                 gradients[place] = self._convert(bucket.members[place], gradient)
@@ -214,6 +267,10 @@ class Buckets:
         if len(bucket.places) > 1 or gradient is None or not gradient.is_cpu:
             return None
         return None if self.find_unplanned(bucket.members, [gradient]) else flat_view(gradient)[part.begin : part.end]
+
+    def has_strides(self, index: int, tensor: Tensor) -> bool:
+        """Return whether a tensor has exactly the strides of a parameter's view."""
+        return tensor.stride() == self._slots[index].stride
 
     def in_order(self, index: int, gradient: Tensor) -> Tensor:
         """Return a dense gradient, or a copy of it, whose memory has the order of the buckets."""
@@ -255,7 +312,7 @@ class Buckets:
 
 
 class Destination:
-    """Writes the means of all buckets to `.grad`, in place where that is possible.
+    """Puts the means of all buckets into `.grad`: as views if nobody can notice that, and otherwise in place.
 
     Args:
         buckets: The buckets and their parameters.
@@ -271,44 +328,41 @@ class Destination:
         self._receivers = receivers or buckets.parameters
         self._is_dense = is_dense
         self._new: dict[int, Tensor] = {}
-        self._copies: dict[int, tuple[Tensor, list[Tensor], list[Tensor]]] = {}
-        gradients = [p.grad if has_mean else None for p, has_mean in zip(self._receivers, is_dense, strict=True)]
-        for index in buckets.find_unplanned(range(len(gradients)), gradients):
+        self._lenders = {key for key, bucket in buckets.lenders.items() if all(map(self._may_replace, bucket.members))}
+        viewed = {part.member for key in self._lenders for part in buckets.lenders[key].parts if part.is_whole}
+        indices = [index for index in range(len(is_dense)) if index not in viewed]
+        gradients = [self._receivers[index].grad if is_dense[index] else None for index in indices]
+        for place in buckets.find_unplanned(indices, gradients):
+            index = indices[place]
             if is_dense[index] or is_sparse[index]:
                 self._new[index] = buckets.allocators[index]()
-                gradients[index] = self._new[index]
+                gradients[place] = self._new[index]
             else:
                 self._receivers[index].grad = None
         # A write through `data` leaves a gradient's history and version as they are.
-        self._targets = [None if gradient is None else gradient.data for gradient in gradients]
+        pairs = zip(indices, gradients, strict=True)
+        self._targets = {index: gradient.data for index, gradient in pairs if gradient is not None}
 
-    def direct_targets(self, bucket: Bucket) -> list[Tensor]:
-        """Return the parts of the gradients that fill a bucket, or nothing if its mean should be copied to them."""
-        # Unpacking takes a call for each part. A GPU copies faster than its host launches kernels.
-        are_long = bucket.end - bucket.begin >= len(bucket.parts) * MIN_DIRECT_LENGTH
-        if len(bucket.parts) > 1 and not (are_long and self._buckets.parameters[bucket.members[0]].is_cpu):
-            return []
-        targets = []
-        for part in bucket.parts:
-            target = self._targets[part.member]
-            if part.padding or (part.end - part.begin) % BLOCK or target is None:
-                return []
-            targets.append(flat_view(target)[part.begin : part.end])
-        return targets
+    def _may_replace(self, index: int) -> bool:
+        receiver = self._receivers[index]
+        if not (self._is_dense[index] and self._buckets.has_strides(index, receiver)):
+            return False
+        return receiver.grad is None or (is_plain(receiver.grad, receiver.dtype) and owns_gradient(receiver))
 
-    def prepare(self, bucket: Bucket, mean: Tensor) -> None:
-        """Create the views with which `write` copies from this vector."""
-        gradients = [self._targets[member] for member in bucket.members]
-        sources, targets = bucket.pair_up(self._buckets.views(bucket, mean), gradients)
-        self._copies[id(mean)] = mean, targets, sources
+    def direct_target(self, bucket: Bucket) -> Tensor | None:
+        """Return the range of a single gradient that fills a bucket, if there is one."""
+        part = bucket.parts[0]
+        target = self._targets.get(part.member)
+        return None if len(bucket.places) > 1 or target is None else flat_view(target)[part.begin : part.end]
 
     def write(self, bucket: Bucket, mean: Tensor) -> None:
-        """Copy the mean of a bucket to its gradients."""
-        if id(mean) not in self._copies:
-            self.prepare(bucket, mean)
-        _, targets, sources = self._copies.pop(id(mean))
+        """Give the mean of a bucket to its gradients."""
+        gradients = list(map(self._targets.get, bucket.members))
+        sources, targets = bucket.pair_up(self._buckets.views(bucket, mean), gradients)
         if targets:
             torch._foreach_copy_(targets, sources)
+        if id(bucket) in self._lenders:
+            self._buckets.lend(bucket, mean, self._receivers)
 
     def close(self) -> None:
         """Give the parameters the gradients that could not be written in place."""
@@ -324,6 +378,20 @@ class Destination:
                 parameter.grad = mean
             else:
                 parameter.grad = torch.empty_like(parameter).copy_(mean)
+
+
+def is_plain(gradient: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether a gradient is an ordinary dense tensor of this dtype, without a history."""
+    is_dense = type(gradient) is Tensor and gradient.layout is torch.strided
+    return is_dense and gradient.dtype is dtype and not gradient.requires_grad
+
+
+def is_in_use(memory: weakref.ref[torch.UntypedStorage], own_users: int) -> bool:
+    """Return whether more than this many tensors use some memory, or another process may do so."""
+    storage = memory()
+    if storage is None:
+        return False
+    return count_tensors(storage) > own_users or (storage.device.type == "cpu" and storage.is_shared())
 
 
 def find_parts(spans: dict[int, tuple[int, int]], begin: int, end: int) -> tuple[Part, ...]:

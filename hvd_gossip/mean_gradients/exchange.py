@@ -7,7 +7,6 @@ the ranks that hold the same slice on the other nodes. The result returns the sa
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
@@ -133,6 +132,8 @@ class BucketMean(StagedMean):
         self.errors: dict[str, Tensor] = {}
         self._has_sizes = False
         self._is_loaded = False
+        # The ranges of the sizes that the pieces and their slices use, by their first block and their length.
+        self._ranges: dict[tuple[int, int], Tensor] = {}
         self.discard()
 
     def discard(self) -> None:
@@ -174,29 +175,16 @@ class BucketMean(StagedMean):
         mean = self.values
         if mean is None:
             mean = allocate()
-            self.unpack_into([mean], age)
-            return mean
-        if age is not None:
+            begin = 0
+            for sizes, packed in self.packed_means:
+                out = mean if len(self.packed_means) == 1 else mean[begin : begin + sizes.numel()]
+                four_bits.unpack(packed, sizes, out, age)
+                begin += sizes.numel()
+        elif age is not None:
             for sizes, packed in self.packed_means:
                 four_bits.learn_sizes(sizes, packed, age)
         self._finish(age)
         return mean
-
-    def unpack_into(self, vectors: Sequence[Tensor], age: int | None) -> None:
-        """Take a mean that is still packed, and spread it over vectors that each begin with a new block."""
-        unfilled = deque(vectors)
-        for sizes, packed in self.packed_means:
-            done = 0
-            while rest := sizes.numel() - done * BLOCK:
-                vector = unfilled.popleft()
-                if vector.numel() > rest:
-                    unfilled.appendleft(vector[rest:])
-                    vector = vector[:rest]
-                end = done + count_blocks(vector.numel())
-                blocks = packed[done * BLOCK_BYTES : end * BLOCK_BYTES]
-                four_bits.unpack(blocks, sizes[done * BLOCK : end * BLOCK], vector, age)
-                done = end
-        self._finish(age)
 
     def _finish(self, age: int | None) -> None:
         if age is not None:
@@ -204,8 +192,13 @@ class BucketMean(StagedMean):
                 carry_over(self.errors, self.new_errors, self.network.weights_in_sums())
                 self._is_loaded = False
             self.errors = self.new_errors
-            self.sizes = self.sizes if self._has_sizes else self._first_sizes
+            if not self._has_sizes:
+                self._replace_sizes(self._first_sizes)
         self.discard()
+
+    def _replace_sizes(self, sizes: Tensor | None) -> None:
+        self.sizes = sizes
+        self._ranges = {}
 
     def average(self, depth: int, vector: Tensor, place: Place) -> None:
         if depth == len(self.teams) or not vector.numel():
@@ -255,9 +248,12 @@ class BucketMean(StagedMean):
     def state_of(self, key: str, first_block: int, blocks: int, device: torch.device) -> tuple[Tensor, Tensor]:
         """Return the errors with this key, and the sizes of their blocks."""
         assert self.sizes is not None
-        # A checkpoint may have been loaded on another device.
-        self.sizes = self.sizes.to(device)
-        sizes = self.sizes[first_block * BLOCK : (first_block + blocks) * BLOCK]
+        if self.sizes.device != device:
+            # A checkpoint may have been loaded on another device.
+            self._replace_sizes(self.sizes.to(device))
+        if (first_block, blocks) not in self._ranges:
+            self._ranges[first_block, blocks] = self.sizes[first_block * BLOCK : (first_block + blocks) * BLOCK]
+        sizes = self._ranges[first_block, blocks]
         return find_errors(self.errors, key, sizes), sizes
 
     def state_dict(self) -> dict[str, Any]:
@@ -266,7 +262,7 @@ class BucketMean(StagedMean):
     def load_state_dict(self, state: Mapping[str, Any], is_own: bool) -> None:
         """Load the state of the same slice. The errors of another rank are dropped."""
         sizes = state.get("sizes")
-        self.sizes = None if sizes is None else sizes.to(torch.int16, copy=True)
+        self._replace_sizes(None if sizes is None else sizes.to(torch.int16, copy=True))
         errors = state.get("errors", {}) if is_own else {}
         self.errors = {key: values.bfloat16() for key, values in errors.items()}
         self._is_loaded = True

@@ -106,7 +106,6 @@ class Reducer[SenderT: Sender]:
         # The parameters with a final gradient, and the members of the next bucket without one.
         self._complete: dict[int, None] = {}
         self._missing: dict[int, None] = {}
-        self._prepared: tuple[list[bool], Destination] | None = None
         self.changed: list[int] = []
         self._watched = WatchedGradients(self.buckets.parameters)
         self._stamps: list[Stamps] = []
@@ -151,7 +150,7 @@ class Reducer[SenderT: Sender]:
             self._writers.add_current(gpu)
         if index in self._missing:
             del self._missing[index]
-        if self._overlaps and not self._missing and self._may_overlap() and self.buckets.fit([index]):
+        if self._overlaps and not self._missing and self._may_overlap() and self.buckets.fits(index):
             # A hook runs on the stream of its own gradient, and the rest of the bucket may come from other streams.
             with self._writers.reading():
                 self._send_complete_buckets(self.buckets.parameters[index])
@@ -172,17 +171,15 @@ class Reducer[SenderT: Sender]:
         if len(self._complete) == len(self._indices) and parameter.is_cpu and parameter.numel() > MAX_BUCKET_LENGTH:
             # No computation is left to overlap with, and the step can send a large embedding without a copy or a check.
             return
-        members = []
         while bucket := self.rounds.next_bucket:
             self._missing = {member: None for member in bucket.members if member not in self._complete}
-            if self._missing or not self.buckets.fit(bucket.members):
+            if self._missing or not bucket.fits():
                 break
             self.rounds.send_next()
-            members += bucket.members
+            self._watched.add(bucket.members)
+            if self._has_stamps:
+                self._stamps.append(Stamps(bucket.parameters))
         self.buckets.end_gathering()
-        self._watched.add(members)
-        if self._has_stamps and members:
-            self._stamps.append(Stamps([self.buckets.parameters[member] for member in members]))
 
     @property
     def has_fingerprints(self) -> bool:
@@ -218,41 +215,20 @@ class Reducer[SenderT: Sender]:
         buckets = [(self.buckets.all[number], self._means[number]) for number in self._order]
         self.rounds.open(buckets, self._tag if uses_sizes else None, is_in_hook)
 
-    def start(self, kinds: list[bool] | None = None) -> bool:
-        """Send the rest of the gradients. Return whether those that were sent earlier are still the same.
-
-        With this rank's `kinds`, it also prepares to write the mean into the gradients as they are now.
-        """
+    def start(self) -> bool:
+        """Send the rest of the gradients. Return whether those that were sent earlier are still the same."""
         self._open()
         self.rounds.send_rest()
-        if kinds is not None:
-            self._prepare_writes(kinds)
         self.changed = [] if self._is_outdated else self._watched.find_changed()
         is_outdated = self._is_outdated or (self.rounds.has_begun and (bool(self.changed) or self._has_new_versions()))
         # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
         self.forget_gradients()
         return not is_outdated
 
-    def _prepare_writes(self, kinds: list[bool]) -> None:
-        """Do the host's part of writing the mean while a GPU is still busy. After our wait for it, the GPU idles."""
-        if not self.rounds.has_begun or self._is_outdated or any(kinds[1::2]):
-            return
-        destination = Destination(self.buckets, kinds[::2], kinds[1::2])
-        for bucket, mean in zip(self.buckets.all, self._means, strict=True):
-            # The second thread may not have come to this bucket yet.
-            if (values := mean.values) is not None:
-                destination.prepare(bucket, values)
-        self._prepared = kinds, destination
-
-    def forget_writes(self) -> None:
-        """Drop the views that `start` has made, because the gradients may now be replaced."""
-        self._prepared = None
-
     def complete(self, is_outdated: bool) -> None:
         """Take the mean on all ranks together, and once more if the copies of any rank were outdated."""
         self._complete_round()
         if is_outdated:
-            self.forget_writes()
             self._paused_rounds = self._next_pause + 1
             self._next_pause = min(4 * self._next_pause, MAX_PAUSE)
             self._complete_round()
@@ -320,18 +296,14 @@ class Reducer[SenderT: Sender]:
     def _write_means(
         self, kinds: Sequence[bool], age: int | None, factor: float = 1, receivers: Sequence[Tensor] = ()
     ) -> None:
-        if self._prepared and self._prepared[0] == kinds:
-            destination = self._prepared[1]
-        else:
-            destination = Destination(self.buckets, kinds[::2], kinds[1::2], receivers)
+        destination = Destination(self.buckets, kinds[::2], kinds[1::2], receivers)
         for bucket, mean in zip(self.buckets.all, self._means, strict=True):
-            if mean.values is None and (targets := destination.direct_targets(bucket)):
-                mean.unpack_into(targets, age)
-                if factor != 1:
-                    torch._foreach_mul_(targets, factor)
-            else:
-                values = mean.take(partial(self.buckets.memory_for, bucket), age)
-                destination.write(bucket, values if factor == 1 else values.mul_(factor))
+            target = destination.direct_target(bucket) if mean.values is None else None
+            values = mean.take(partial(self.buckets.memory_for, bucket) if target is None else target.detach, age)
+            if factor != 1:
+                values.mul_(factor)
+            if target is None:
+                destination.write(bucket, values)
         destination.close()
 
     def drop_errors(self) -> None:

@@ -89,6 +89,7 @@ __all__ = [
     "non_persistent_buffers",
     "outside_transforms",
     "own_buffers",
+    "owns_gradient",
     "patching",
     "reduce_scatter_vector",
     "register_backend",
@@ -154,6 +155,29 @@ def load_storage(data: bytes, map_location: Callable[[Any, str], Any]) -> Any:
 def count_tensors(storage: torch.UntypedStorage) -> int:
     """Return how many tensors use a storage."""
     return torch._C._storage_Use_Count(storage._cdata) - 1
+
+
+def _count_holders(parameter: Tensor) -> int:
+    gradient = parameter.grad
+    assert gradient is not None
+    storage = gradient.untyped_storage()
+    # Memory that NumPy or another library shares cannot be resized.
+    is_foreign = not storage.resizable() or (gradient.is_cpu and storage.is_shared())
+    return sys.getrefcount(gradient) + gradient._use_count() + count_tensors(storage) + is_foreign
+
+
+@functools.cache
+def _count_fewest_holders() -> int:
+    """Python and PyTorch count their own references differently in each version."""
+    with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+        parameter = torch.empty(1, device="cpu")
+        parameter.grad = torch.empty(1, device="cpu")
+        return _count_holders(parameter)
+
+
+def owns_gradient(parameter: Tensor) -> bool:
+    """Return whether a parameter's dense gradient can be reached only through its `grad`, by a view or otherwise."""
+    return _count_holders(parameter) == _count_fewest_holders()
 
 
 version_of: Callable[[Tensor], int] = attrgetter("_version")

@@ -121,24 +121,6 @@ def test_ranks_get_the_bits_of_the_simulator(max_group, monkeypatch):
 
 
 @several_ranks
-@pytest.mark.parametrize("op", [hvd.Average, hvd.Sum], ids=["mean", "sum"])
-@pytest.mark.parametrize("lengths", [[192, 64, 704, 64], [192, 48, 720, 64]], ids=["whole blocks", "shared block"])
-def test_unpacking_straight_into_the_gradients_changes_no_bit(op, lengths, monkeypatch):
-    monkeypatch.setattr(reducer, "BUCKET_PART", 1.0)
-    results = []
-    for min_length in (1, 10**9):
-        monkeypatch.setattr(buckets, "MIN_DIRECT_LENGTH", min_length)
-        parameters = [nn.Parameter(torch.zeros(length)) for length in lengths]
-        optimizer = hvd.DistributedOptimizer(sgd(parameters), compression="int4", op=op)
-        for step in range(3):
-            optimizer.zero_grad()
-            torch.cat(parameters).backward(gradient(step, hvd.rank(), 1024))
-            optimizer.step()
-        results.append(torch.cat(parameters))
-    assert torch.equal(*results)
-
-
-@several_ranks
 def test_an_eighth_of_the_bytes_travel():
     sent = []
     for compression in ("none", "int4"):

@@ -18,7 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.checkpoint import checkpoint
@@ -80,6 +80,18 @@ def test_waits_only_at_end(skips, name):
     model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), skip_all_reduce_unused_params=skips)
     model.register_comm_hook(None, allreduce_hook)
     assert internals.waits_only_at_end(model, name) == (name == "allreduce_hook" and not skips)
+
+
+@pytest.mark.parametrize("hold", [lambda g: g, Tensor.detach, Tensor.t, Tensor.numpy, lambda g: g.data])
+def test_owns_gradient(hold):
+    model = nn.Linear(2, 2)
+    model(torch.ones(3, 2)).sum().backward()
+    assert internals.owns_gradient(model.weight)
+    _held = hold(model.weight.grad)
+    assert not internals.owns_gradient(model.weight)
+    assert internals.owns_gradient(model.bias)
+    model.bias.grad.share_memory_()
+    assert not internals.owns_gradient(model.bias)
 
 
 def test_count_tensors():

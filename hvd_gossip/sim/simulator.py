@@ -335,7 +335,7 @@ class Simulator(Runner):
         sketches = [clipping.sketch([real(view).reshape(len(view), -1) for view in views], dtype) for views in blocks]
         reports = clipping.report(torch.cat(sketches), norms.to(dtype), limit)
         self.mixer.allreduce_mean([reports])
-        return clipping.common_factors(reports)
+        return clipping.common_factors(reports, norms.to(dtype))
 
     def _begin_training(self) -> None:
         """Settle the method, since the script may have set `normalizes_gradients` in the meantime."""

@@ -5,6 +5,9 @@ steps too much. Replicas that average in every step therefore all use the factor
 find its norm from a *sketch*: each replica adds its values into 1,024 sums, with random signs that all of them share.
 The mean of the sketches is the sketch of the mean gradient, and has about its norm.
 
+That factor alone would let one replica with an outlier take a step of n times the limit, which a sparse graph cannot
+absorb. So a replica whose gradient is far longer than those of the others clips it further.
+
 Other replicas cannot wait for each other in a step, and get a gain instead. If clipping shrinks their gradients by a
 factor c, it is `min(1/c, sqrt(mean_i |g_i|^2 / |mean_i g_i|^2))`, from earlier steps.
 
@@ -29,7 +32,9 @@ __all__ = ["REPORT_LENGTH", "Clipping", "clip_factor", "common_factors", "report
 
 SUMS = 1024
 """The length of a sketch. Its norm has a standard error of 2 %."""
-REPORT_LENGTH = SUMS + 4
+REPORT_LENGTH = SUMS + 5
+MAX_OWN_NORM = 4
+"""A clipped gradient is at most this multiple of the limit, or of the replicas' mean clipped norm if that is larger."""
 CHUNK = 1 << 22
 """The number of values that are copied and added up at a time."""
 DECAY = 0.9
@@ -101,26 +106,29 @@ def report(sketches: Tensor, norms: Tensor, limit: float | Tensor) -> Tensor:
     """
     ones = torch.ones_like(norms)
     # Unlike norms, their squares add up over shards and replicas in either order.
-    numbers = torch.stack([sketches.square().sum(dim=1), norms.square(), ones * limit, ones], dim=1)
+    numbers = torch.stack([sketches.square().sum(dim=1), norms.square(), norms, ones * limit, ones], dim=1)
     reports = torch.cat([sketches, numbers], dim=1)
     return reports.where(numbers.isfinite().all(dim=1, keepdim=True), 0)
 
 
-def common_factors(means: Tensor, add_shards: Callable[[Tensor], object] = id) -> Tensor:
-    """Return the factor that clips the mean gradient, for each row of mean reports.
+def common_factors(means: Tensor, norms: Tensor, add_shards: Callable[[Tensor], object] = id) -> Tensor:
+    """Return for each replica the factor that clips the mean gradient, or a smaller one for an outlier.
 
     The sketches only tell how much shorter the mean gradient is than those of the replicas. That ratio also carries
     over to other norms than L2, and to parameters of other optimizers that the script has clipped in the same call.
 
     Args:
         means: the mean of all replicas' reports, `[rows, REPORT_LENGTH]`.
+        norms: the norm of the replica in each row.
         add_shards: sums a tensor in place over the ranks that hold the shards of a replica.
     """
-    own_square, norm_square, limit, part = means[:, SUMS:].unbind(dim=1)
+    own_square, norm_square, mean_norm, limit, part = means[:, SUMS:].unbind(dim=1)
     squares = torch.stack([means[:, :SUMS].square().sum(dim=1), own_square])
     add_shards(squares)
     norm = (squares[0] / squares[1] * norm_square).sqrt()
-    return clip_factor(norm, limit / part).nan_to_num(1.0)
+    factors = clip_factor(norm, limit / part).nan_to_num(1.0)
+    own_limits = MAX_OWN_NORM * torch.maximum(limit, factors * mean_norm) / part
+    return torch.fmin(factors, clip_factor(norms, own_limits))
 
 
 @dataclass

@@ -79,7 +79,6 @@ class CommonClipping:
         self._has_seen_edit = False
         self._has_called = False
         self._is_round_over = False
-        self._factors: list[Tensor] = []
         self._watched_pass = 0
         self.follow_parameters()
 
@@ -113,7 +112,7 @@ class CommonClipping:
         like = accumulator_for(parameters)
         norm = probe.whole_norm(clip).to(like)
         sums = clipping.sketch(matrices_of(parameters, clip, like), like.dtype)
-        factor = self._common_factor(clipping.report(sums, norm.view(1), clip.limit), average)
+        factor = self._common_factor(clipping.report(sums, norm.view(1), clip.limit), norm, average)
         # A gradient that is not finite is left to PyTorch.
         ratio = (factor / clipping.clip_factor(norm, clip.limit)).nan_to_num(1.0, 1.0)
         scale([gradient for gradient in gradients_of(parameters, clip) if gradient is not None], ratio)
@@ -130,13 +129,13 @@ class CommonClipping:
             if anyone.leaves or not anyone.calls:
                 return anyone
             like = accumulator_for(self._runner.gradient_probe.clipped_together())
-            self._common_factor(like.new_zeros(1, clipping.REPORT_LENGTH), average)
+            self._common_factor(like.new_zeros(1, clipping.REPORT_LENGTH), like, average)
             if not self._has_called:
                 # A script may clip only if its own norm is large.
                 self._edits.forget()
 
-    def before_update(self, average: Average, skips: bool) -> Tensor | None:
-        """Finish the last round of a step. Return its smallest common factor, or None if no rank has clipped.
+    def before_update(self, average: Average, skips: bool) -> None:
+        """Finish the last round of a step.
 
         Args:
             average: averages the sketches.
@@ -154,18 +153,15 @@ class CommonClipping:
         if anyone.has_edited and not anyone.leaves:
             factor = loss_scale(self._runner.user_optimizer)
             clipped = self._guard(partial(self._edits.find_own_clipping, 1.0 if factor is None else float(factor)))
-        factors = self._factors
         self._end_step()
         if clipped is not None:
             raise collective_error(CLIPPED_APART.format(self._runner.parameters.names.get(id(clipped), "a parameter")))
-        return torch.stack(factors).min() if factors else None
 
     def _end_step(self) -> None:
         if self.checks_edits:
             self._edits.end_step()
         self._is_first_step = False
         self._has_called = False
-        self._factors = []
 
     def _meet(self, own: Flags) -> Flags:
         """Return what at least one rank has said. A rank that leaves knows only its own flags."""
@@ -182,11 +178,9 @@ class CommonClipping:
             self._has_seen_edit |= earlier.any("has_edited")
         return own if own.leaves else Flags(**header.flags())
 
-    def _common_factor(self, report: Tensor, average: Average) -> Tensor:
+    def _common_factor(self, report: Tensor, norm: Tensor, average: Average) -> Tensor:
         average(report.view(-1))
-        (factor,) = clipping.common_factors(report, self._runner.gradient_probe.add_shards)
-        self._factors.append(factor)
-        return factor
+        return clipping.common_factors(report, norm, self._runner.gradient_probe.add_shards)[0]
 
 
 def accumulator_for(parameters: Sequence[Tensor]) -> Tensor:

@@ -242,17 +242,14 @@ class MixingEngine(Runner, Engine):
             raise
 
     def _before_update(self, skips: bool = False) -> None:
-        factors = None
         if clipping := self._common_clipping:
             self._has_final_gradient = True
-            factors = clipping.before_update(self._average_report, skips)
-        elif self.gain_loop and self.gain_loop.is_measured:
-            factors = own_factor(self._runner.gradient_probe)
+            clipping.before_update(self._average_report, skips)
         if self._missing and self._fills_gradients:
             self._missing.fill(self._parameters.tensors, skips)
         if self.gain_loop:
-            if factors is not None:
-                self.gain_loop.note_clipping(self.optimizer, factors)
+            if self.gain_loop.is_measured and (factor := own_factor(self._runner.gradient_probe)) is not None:
+                self.gain_loop.note_clipping(self.optimizer, factor)
             self.gain_loop.before_update(self.optimizer, skips=skips)
 
     def _after_update(self) -> None:

@@ -54,29 +54,29 @@ def signs_on(device: torch.device) -> Tensor:
         return accelerator.to_device(torch.from_numpy(2 * bits - 1), device)
 
 
-def chunks_of(matrices: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], int]]:
-    """Yield the columns of some matrices in lists of at most `CHUNK` columns, with the number of columns."""
-    pieces = [
-        piece for matrix in matrices for piece in (matrix.split(CHUNK, 1) if matrix.shape[1] > CHUNK else [matrix])
-    ]
-    first = 0
-    length = 0
-    for index, piece in enumerate(pieces):
-        width = piece.shape[1]
-        if length + width > CHUNK:
-            yield pieces[first:index], length
-            first = index
-            length = 0
-        length += width
-    yield pieces[first:], length
+def chunks_of(matrices: Sequence[Tensor], start: int) -> Iterator[tuple[list[Tensor], int, int]]:
+    """Yield the columns of some matrices in lists that end at multiples of `CHUNK`, with their start and end."""
+    pieces = []
+    end = start
+    for matrix in matrices:
+        while matrix.shape[1] >= (room := CHUNK - end % CHUNK):
+            end += room
+            yield [*pieces, matrix[:, :room]], start, end
+            matrix = matrix[:, room:]
+            pieces = []
+            start = end
+        pieces.append(matrix)
+        end += matrix.shape[1]
+    yield pieces, start, end
 
 
-def sketch(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+def sketch(matrices: Sequence[Tensor], dtype: torch.dtype, start: int = 0) -> Tensor:
     """Return the sketches of some replicas, `[replicas, SUMS]`.
 
     Args:
         matrices: the real values of each gradient, with a row for each replica. They are on one device.
         dtype: the dtype of the sums.
+        start: the number of values that precede these, and count as zeros.
 
     Example:
         >>> round(float(sketch([torch.ones(1, 1_000_000)], torch.float32).norm()), -2)
@@ -84,11 +84,13 @@ def sketch(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
     """
     rows = len(matrices[0])
     sums = matrices[0].new_zeros(rows, SUMS, dtype=dtype)
-    for index, (pieces, length) in enumerate(chunks_of(matrices)):
-        values = torch.cat([*pieces, pieces[0].new_zeros(rows, -length % SUMS)], dim=1)
+    for pieces, first, end in chunks_of(matrices, start):
+        index, offset = divmod(first, CHUNK)
+        zeros = pieces[0].new_zeros(rows, SUMS)
+        values = torch.cat([zeros[:, : first % SUMS], *pieces, zeros[:, : -end % SUMS]], dim=1)
         signs = signs_on(values.device)
-        values *= signs[: values.shape[1]]
-        own = values.view(rows, -1, SUMS).sum(dim=1, dtype=dtype)
+        values *= signs.narrow(0, offset - offset % SUMS, values.shape[1])
+        own = values.view(rows, values.shape[1] // SUMS, SUMS).sum(dim=1, dtype=dtype)
         if index:
             # Further signs for each chunk keep similar layers from adding up.
             own *= signs.narrow(0, index * SUMS % CHUNK, SUMS)

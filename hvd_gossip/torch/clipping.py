@@ -27,6 +27,7 @@ from hvd_gossip.torch.engine.deferred_clipping import Norm
 from hvd_gossip.torch.engine.gradient_warnings import OWN_NORM
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.short_group import ShortGroup
+from hvd_gossip.torch.graph_clipping import clip_on_graphs
 from hvd_gossip.utils.torch_internals import (
     call_before_clipping,
     disable_dynamo,
@@ -149,15 +150,14 @@ def clip_own_gradients(parameters: list[Tensor], limit: float | Tensor, norm: Te
     if not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
         return
     measured = _last_norm if _last_norm and _last_norm.value is norm else Norm(norm, 2.0, None)
-    for runner in runners_in_use():
-        probe = runner.gradient_probe
-        if not runner.algorithm.uses_gain or not (clip := probe.clip_of(parameters, limit, norm)):
-            continue
-        probe.first_clip = probe.first_clip or clip
-        # A sketch tells nothing about other norms. The step refuses these, as it does clipping by hand.
-        if runner.method.shares_clipping and measured.type == 2 and not runner.backward_passes.is_superseded:
-            runner.clip_together(clip)
+    clip_on_graphs(runners_in_use(), parameters, limit, norm, measured.type)
     defer_clipping(parameters, limit, measured)
+
+
+@disable_dynamo
+def note_value_clipping(parameters: list[Tensor], limit: float) -> None:
+    if limit < MIN_READING_LIMIT:
+        clip_on_graphs(runners_in_use(), parameters, limit)
 
 
 def defers_clipping(runner: OptimizerRunner) -> bool:
@@ -203,7 +203,9 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
         if only_reads(limit) and listed and may_break_graph():
             return read_norm(listed, functools.partial(clip, listed, *arguments, **options))
         if name == "clip_grad_value_" and listed and may_break_graph():
-            defer_clipping(listed, arguments[0] if arguments else options["clip_value"])
+            limit = arguments[0] if arguments else options["clip_value"]
+            note_value_clipping(listed, limit)
+            defer_clipping(listed, limit)
             if all(parameter.grad is None for parameter in listed):
                 return None
         # PyTorch warns of an empty generator.

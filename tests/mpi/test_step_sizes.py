@@ -2,7 +2,6 @@
 
 import copy
 import logging
-from unittest import mock
 
 import pytest
 import torch
@@ -205,7 +204,10 @@ def test_other_ways_of_clipping_are_refused(clip, options):
         results = [train(*build(algorithm=name), range(9), clip) for name in ("gossip", "mean")]
         torch.testing.assert_close(*results)
         return
-    with pytest.raises(ValueError, match="was clipped or scaled, but not by the same factor"):
+    is_call = clip in (clip_by_value, clip_largest_entry)
+    with pytest.raises(
+        ValueError, match="by another norm" if is_call else "was clipped or scaled, but not by the same"
+    ):
         train(*build(**options), range(9), clip)
 
 
@@ -351,19 +353,6 @@ def test_a_short_group_gets_the_common_factor_as_a_full_one_does(options):
         return flat(model)
 
     assert torch.equal(train_groups(False), train_groups(True))
-
-
-def test_clipping_after_each_pass_takes_a_common_factor_only_after_the_last(monkeypatch):
-    model, optimizer = build(backward_passes_per_step=3, **COMPLETE)
-    clip_together = mock.Mock(wraps=optimizer.gossip.clip_together)
-    monkeypatch.setattr(optimizer.gossip, "clip_together", clip_together)
-    for step in range(3):
-        optimizer.zero_grad()
-        for number in range(3):
-            own_loss(model, 10 * step + number).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
-        optimizer.step()
-    assert clip_together.call_count == (3 if hvd.size() > 1 else 0)
 
 
 def test_a_script_that_does_not_clip_only_corrects_the_momentum_and_sends_as_much_as_dpsgd():

@@ -170,8 +170,8 @@ class Engine(ABC):
     def after_backward(self) -> None:
         """Note that a backward pass of this rank has ended."""
 
-    def clip(self, clip: Clip) -> None:
-        """Note that this rank is about to clip its own gradients by their 2-norm."""
+    def clip(self, clip: Clip | None) -> None:
+        """Note that this rank is about to clip its own gradients by their 2-norm, or that only other ranks are."""
 
     def discard(self) -> None:
         """Note that this rank resets its gradients."""

@@ -8,7 +8,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.deferred_clipping import DeferredClipping
@@ -23,7 +22,7 @@ class Clip(NamedTuple):
     """A call of `clip_grad_norm_`.
 
     Attributes:
-        ids: the ids of the optimizer's trained parameters that it was given.
+        ids: the ids of the parameters that it was given.
         norm: the norm of this replica's gradient before the call.
         limit: the largest norm.
     """
@@ -43,6 +42,7 @@ class GradientProbe:
     Attributes:
         loss: the magnitude of the loss of the next step, or None.
         first_clip: the first call that has clipped the complete gradient of the next step, or None.
+        clips_own: whether this rank keeps its own factors in the next step, as when it clips each sample.
         deferred: the calls that gossip applies to the mean.
     """
 
@@ -52,14 +52,16 @@ class GradientProbe:
         self.deferred = DeferredClipping(parameters)
         self._parameters = parameters
         self._passes = passes
-        self._has_clipped_early = False
+        self.clips_own = False
+        self._early_pass: int | None = None
         # The declared number of passes, once a step has clipped only after the last of them.
         self._full_group: int | None = None
 
     def end_step(self) -> None:
         """Forget the clipping of a step."""
         self.forget_clipping()
-        self._has_clipped_early = False
+        self.clips_own = False
+        self._early_pass = None
 
     def forget_clipping(self) -> None:
         """Forget the calls so far, because their gradient was incomplete or has been discarded."""
@@ -80,24 +82,26 @@ class GradientProbe:
             scale = loss_scale(optimizer)
             self.loss = None if scale is None else self.loss / scale.to(self.loss.device)
 
-    def clip_of(self, parameters: Sequence[Tensor], limit: float | Tensor, norm: Tensor) -> Clip | None:
-        """Return a call, or None if it belongs to single samples or to the parameters of other optimizers."""
-        given = set(map(id, parameters))
-        own = self.clipped_together()
-        ids = {key for key, whole in zip(map(id, own), map(id, wholes_of(own)), strict=True) if whole in given}
-        return Clip(ids, norm, limit) if ids and self.clips_whole_gradient() else None
+    def concerns(self, parameters: Sequence[Tensor]) -> bool:
+        """Return whether a call for some of the optimizer's parameters includes any of `clipped_together`."""
+        return True
 
-    def clips_whole_gradient(self) -> bool:
-        """Note a call that clips, and return whether it follows the last backward pass of the step."""
+    def clips_whole_gradient(self, counted: BackwardPasses | None = None) -> bool:
+        """Note a call that clips, and return whether it follows the last pass. Another optimizer may count these."""
         passes = self._passes
-        if passes.is_local:
-            return False
-        is_early = passes.are_incomplete and passes.stage is Stage.OWN
+        counted = counted or passes
+        is_early = passes.is_local or (counted.are_incomplete and passes.stage is Stage.OWN)
+        if self._early_pass not in (None, counted.count):
+            # A pass has followed a call, so that call was for a sample, and so is this one.
+            self.clips_own = True
+            self._full_group = None
+        if is_early:
+            self._early_pass = counted.count
         # A script that has clipped only full groups clips early only for a short one, as at the end of an epoch.
-        if is_early and self._full_group != passes.allowed:
-            self._has_clipped_early = True
+        if passes.is_local or (is_early and self._full_group != passes.allowed):
+            self.clips_own = True
             return False
-        if not self._has_clipped_early:
+        if not self.clips_own:
             self._full_group = passes.allowed
         return True
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -46,6 +47,8 @@ from hvd_gossip.utils.timer import Blocked, timer
 
 __all__ = ["OptimizerRunner"]
 
+_uses = itertools.count()
+
 
 class OptimizerRunner:
     """Owns the parameters, counters and backward passes of an optimizer. Scripts know it as `optimizer.gossip`.
@@ -71,6 +74,7 @@ class OptimizerRunner:
         is_idle: whether this rank takes the current step only for the sake of others.
         idle_steps: the number of steps that this rank has taken only for the sake of others, as in `join`.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
+        last_uses: orders its last two steps among those of all optimizers. Its creation counts as one.
         observers: are called in each step, between the local update and the average that follows.
         before_step: is called with the optimizer when a step begins, once ranks that have joined know of the step.
         needs_closure: whether the optimizer cannot step without a closure.
@@ -105,6 +109,7 @@ class OptimizerRunner:
         self.resources = resources
         self.scale = scale
         self.step_count = self.epoch = self.idle_steps = self.rejoin_step = 0
+        self.last_uses = (-1, next(_uses))
         self.observers: list[Callable[[], None]] = []
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self._world = resources.world
@@ -151,6 +156,7 @@ class OptimizerRunner:
             self.methods.print_name()
             result = self.engine.step(update, closure)
             self._has_begun_step = False
+            self.last_uses = (self.last_uses[1], next(_uses))
             self.gradient_probe.end_step()
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
@@ -300,9 +306,9 @@ class OptimizerRunner:
 
     def clip_together(self, clip: Clip) -> None:
         """Let a call that is about to clip this rank's own gradients apply the factor of the mean gradient."""
+        if clip is self.gradient_probe.first_clip and not self.engine.is_stepping:
+            self.take_mean(Call("clip_grad_norm_"))
         with torch.no_grad(), Blocked():
-            if not self.engine.is_stepping:
-                self.begin_step()
             self.engine.clip(clip)
 
     def discard_gradients(self) -> None:
@@ -335,9 +341,10 @@ class OptimizerRunner:
             self.user_optimizer.step()
 
     def attend_meeting(self) -> None:
-        """Take part in a mean that other ranks take before their step."""
+        """Take part in a mean, or in a call that clips, for which other ranks meet before their step."""
         with self._idling(is_step=False):
             self._meet(Call("hvd.join", Occasion.IDLE))
+            self.engine.clip(None)
 
     @contextmanager
     def _idling(self, is_step: bool) -> Iterator[None]:

@@ -45,7 +45,7 @@ class SurvivingRunner(OptimizerRunner):
             super()._meet(call)
 
     def clip_together(self, clip: Clip) -> None:
-        with tentative_step(self._number, self.step_count + 1):
+        if self.step_count >= self.rejoin_step:
             super().clip_together(clip)
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:

@@ -123,6 +123,9 @@ class ShardedProbe(GradientProbe):
         super().__init__(*arguments)
         self._sharding = sharding
 
+    def concerns(self, parameters: Sequence[Tensor]) -> bool:
+        return any(map(is_sharded, parameters))
+
     def clipped_together(self) -> Sequence[Tensor]:
         # The gradients of plain parameters still differ within a replica when the script clips them.
         return [parameter for parameter in super().clipped_together() if isinstance(parameter, Shard)]

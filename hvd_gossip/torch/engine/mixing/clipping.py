@@ -8,6 +8,8 @@ may clip too.
 A rank that has no call to make *leaves* without waiting, unless it knows that the script clips. If it stays, it
 contributes zeros to the calls of the others. Each of the two rounds of a step ends with the first meeting that some
 rank has left or in which no rank calls, so all ranks take part in the same number of meetings.
+
+A rank that has joined is asked for each call, since the script may clip for other optimizers before it steps.
 """
 
 from __future__ import annotations
@@ -15,13 +17,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from itertools import accumulate
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import clipping
 from hvd_gossip.algorithms.feedback.statistics import real_length
+from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
@@ -38,6 +42,8 @@ __all__ = ["CommonClipping", "own_factor"]
 
 CHECK_STEPS = 16
 """Edits of the gradients are checked this often, and at each power of two. A check may wait for all ranks and a GPU."""
+CALLS_PER_STEP = 1 << 20
+"""Ranks may make different numbers of calls, so each step rounds their count up to a multiple of this."""
 ADVICE = (
     " The ranks clip their gradients by a common factor, so clip_grad_norm_ and each step wait for all of them. Clip "
     "on every rank, or use algorithm='dpsgd'."
@@ -86,6 +92,10 @@ class CommonClipping:
         """Check the gradients of the parameters that are trained now."""
         self._edits = EditCheck(Buckets(self._runner.parameters.tensors, part=1), self._headers.ranks)
         self._runner.gradient_probe.restrict(self._edits)
+        self._parameters = self._runner.gradient_probe.clipped_together()
+        self._wholes = wholes_of(self._parameters)
+        self._indices = {id(whole): index for index, whole in enumerate(self._wholes)}
+        self._starts = [0, *accumulate(map(real_length, self._parameters))]
 
     @property
     def checks_edits(self) -> bool:
@@ -99,23 +109,43 @@ class CommonClipping:
         self._watched_pass = self._runner.backward_passes.count
         self._edits.watch(has_fingerprints=False, is_due=True)
 
-    def clip(self, clip: Clip, average: Average) -> None:
-        """Scale the gradients so that a call, which is about to apply its own factor, applies the common one."""
-        self._has_called = True
-        self._is_round_over = self._is_round_over or self._meet(Flags(calls=True)).leaves
+    def clip(self, clip: Clip | None, average: Average) -> None:
+        """Scale the gradients so that a call, which is about to apply its own factor, applies the common one.
+
+        A rank that has joined passes None for the call of the others.
+        """
+        self._runner.meetings.count()
+        self._has_called |= clip is not None
+        self._is_round_over = self._is_round_over or self._meet(Flags(calls=clip is not None)).leaves
         if self._is_round_over:
             # Some rank does not know yet that the script clips, so this one keeps its own factor.
             self._edits.forget()
-            return
-        probe = self._runner.gradient_probe
-        parameters = probe.clipped_together()
-        like = accumulator_for(parameters)
-        norm = probe.whole_norm(clip).to(like)
-        sums = clipping.sketch(matrices_of(parameters, clip, like), like.dtype)
+        elif clip is None:
+            self._contribute_zeros(average)
+        else:
+            self._scale_gradients(clip, average)
+
+    def _scale_gradients(self, clip: Clip, average: Average) -> None:
+        # A script may make a call for each tensor, so only the range of its parameters is visited.
+        indices = [self._indices[key] for key in clip.ids if key in self._indices]
+        span = slice(min(indices, default=0), max(indices, default=0) + 1)
+        parameters = self._parameters[span]
+        pairs = zip(parameters, map(id, self._wholes[span]), strict=True)
+        gradients = [parameter.grad if key in clip.ids else None for parameter, key in pairs]
+        like = accumulator_for(self._parameters)
+        norm = self._runner.gradient_probe.whole_norm(clip).to(like)
+        sums = clipping.sketch(matrices_of(parameters, gradients, like), like.dtype, self._starts[span.start])
         factor = self._common_factor(clipping.report(sums, norm.view(1), clip.limit), norm, average)
         # A gradient that is not finite is left to PyTorch.
         ratio = (factor / clipping.clip_factor(norm, clip.limit)).nan_to_num(1.0, 1.0)
-        scale([gradient for gradient in gradients_of(parameters, clip) if gradient is not None], ratio)
+        scale([gradient for gradient in gradients if gradient is not None], ratio)
+
+    def _contribute_zeros(self, average: Average) -> None:
+        zero = accumulator_for(self._parameters)
+        self._common_factor(zero.new_zeros(1, clipping.REPORT_LENGTH), zero, average)
+        if not self._has_called:
+            # A script may clip only if its own norm is large.
+            self._edits.forget()
 
     def finish_round(self, average: Average, has_edited: bool = False) -> Flags:
         """Contribute to the remaining calls of other ranks, and return the result of the round's last meeting."""
@@ -128,11 +158,7 @@ class CommonClipping:
             anyone = self._meet(Flags(leaves=not stays, has_edited=has_edited))
             if anyone.leaves or not anyone.calls:
                 return anyone
-            like = accumulator_for(self._runner.gradient_probe.clipped_together())
-            self._common_factor(like.new_zeros(1, clipping.REPORT_LENGTH), like, average)
-            if not self._has_called:
-                # A script may clip only if its own norm is large.
-                self._edits.forget()
+            self._contribute_zeros(average)
 
     def before_update(self, average: Average, skips: bool) -> None:
         """Finish the last round of a step.
@@ -145,7 +171,8 @@ class CommonClipping:
             ValueError: on every rank, if the script has clipped in another way.
         """
         passes = self._runner.backward_passes
-        if skips or passes.count != self._watched_pass or passes.is_captured:
+        clips_own = self._runner.gradient_probe.clips_own
+        if skips or clips_own or passes.count != self._watched_pass or passes.is_captured:
             self._edits.forget()
         self._edits.look(changed=())
         anyone = self.finish_round(average, self._edits.has_seen_edit)
@@ -160,6 +187,8 @@ class CommonClipping:
     def _end_step(self) -> None:
         if self.checks_edits:
             self._edits.end_step()
+        meetings = self._runner.meetings
+        meetings.step_count += CALLS_PER_STEP - meetings.step_count % CALLS_PER_STEP
         self._is_first_step = False
         self._has_called = False
 
@@ -188,22 +217,13 @@ def accumulator_for(parameters: Sequence[Tensor]) -> Tensor:
     return parameters[0].new_zeros((), dtype=accumulation_dtype(parameters[0].dtype.to_real()))
 
 
-def gradients_of(parameters: Sequence[Tensor], clip: Clip) -> list[Tensor | None]:
-    """Return the gradient of each parameter that a call has clipped, and None for the others."""
-    pairs = zip(parameters, map(id, parameters), strict=True)
-    return [parameter.grad if key in clip.ids else None for parameter, key in pairs]
-
-
-def matrices_of(parameters: Sequence[Tensor], clip: Clip, like: Tensor) -> list[Tensor]:
-    """Return the gradients of a call as rows. Zeros keep the places of the others, so that all ranks' values align."""
-    device = like.device
-    gradients: list[Any] = gradients_of(parameters, clip)
-    for index, gradient in enumerate(gradients):
-        if gradient is None:
-            gradients[index] = like.expand(1, real_length(parameters[index]))
-        elif gradient.dtype.is_complex or gradient.device != device:
-            gradients[index] = real(gradient).to(device)
-    return [gradient.reshape(1, -1) for gradient in gradients]
+def matrices_of(parameters: Sequence[Tensor], gradients: Sequence[Tensor | None], like: Tensor) -> list[Tensor]:
+    """Return gradients as rows. Zeros keep the places of missing ones, so that all ranks' values align."""
+    matrices = []
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        values = like.expand(real_length(parameter)) if gradient is None else real(gradient).to(like.device)
+        matrices.append(values.reshape(1, -1))
+    return matrices
 
 
 def scale(gradients: Sequence[Tensor], factor: Tensor) -> None:

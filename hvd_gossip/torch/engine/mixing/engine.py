@@ -117,6 +117,8 @@ class MixingEngine(Runner, Engine):
             with self._resources.collect():
                 self._rank_feedback = self._new_feedback()
             self._rank_feedback.trained_ids = self._parameters.ids
+        if self._shares_clipping:
+            self._runner.meetings.agree_on_count(self._world)
         if self._shares_clipping and not self._clipping:
             self._connect_clipping()
         # A feedback loop fills them in by itself.
@@ -312,7 +314,7 @@ class MixingEngine(Runner, Engine):
             # FSDP and DistributedDataParallel write gradients in callbacks that they have queued after this one.
             call_after_backward(clipping.watch_gradients)
 
-    def clip(self, clip: Clip) -> None:
+    def clip(self, clip: Clip | None) -> None:
         if clipping := self._common_clipping:
             clipping.clip(clip, self._average_report)
 

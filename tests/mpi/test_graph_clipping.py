@@ -8,6 +8,7 @@ from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_, get_total_norm
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.feedback import clipping
 
 pytestmark = pytest.mark.usefixtures("initialized")
 LIMIT = 0.05
@@ -48,6 +49,22 @@ def train(model, optimizers, clip=by_norm, passes=1, ranks=None):
         clip(model)
         optimizer.step()
     return flat(model)
+
+
+@pytest.mark.ranks(2, 4, reason="an outlier needs other ranks")
+def test_an_outlier_is_clipped_further_and_not_taken_for_clipping_by_hand(monkeypatch):
+    # The real bound takes effect only with more than four ranks.
+    monkeypatch.setattr(clipping, "MAX_OWN_NORM", 1.5)
+    model = build_model()
+    optimizer = wrap(model)
+    for step in range(3):
+        optimizer.zero_grad()
+        inputs, targets = (part[hvd.rank()] for part in batch(step, hvd.size()))
+        (loss(model, inputs, targets) * (1e5 if hvd.rank() == 1 else 1)).backward()
+        by_norm(model)
+        norms = hvd.allgather_object(get_total_norm([parameter.grad for parameter in model.parameters()]).item())
+        assert norms[1] == pytest.approx(1.5 * LIMIT, rel=1e-3)
+        optimizer.step()
 
 
 def test_a_call_for_each_tensor_clips_as_plain_pytorch_does():

@@ -121,7 +121,7 @@ def common_factors(means: Tensor, norms: Tensor, add_shards: Callable[[Tensor], 
 
     Args:
         means: the mean of all replicas' reports, `[rows, REPORT_LENGTH]`.
-        norms: the norm of the replica in each row.
+        norms: the norms of the replicas. They broadcast with the rows.
         add_shards: sums a tensor in place over the ranks that hold the shards of a replica.
     """
     own_square, norm_square, mean_norm, limit, part = means[:, SUMS:].unbind(dim=1)

@@ -85,6 +85,7 @@ class CommonClipping:
         self._has_seen_edit = False
         self._has_called = False
         self._is_round_over = False
+        self._is_outlier: Tensor | bool = False
         self._watched_pass = 0
         self.follow_parameters()
 
@@ -135,14 +136,17 @@ class CommonClipping:
         like = accumulator_for(self._parameters)
         norm = self._runner.gradient_probe.whole_norm(clip).to(like)
         sums = clipping.sketch(matrices_of(parameters, gradients, like), like.dtype, self._starts[span.start])
-        factor = self._common_factor(clipping.report(sums, norm.view(1), clip.limit), norm, average)
+        # A gradient of zero is no outlier, and so tells the factor of the others.
+        norms = torch.stack([norm, like])
+        factor, common = self._common_factors(clipping.report(sums, norms[:1], clip.limit), norms, average)
+        self._is_outlier = self._is_outlier | (factor < common)
         # A gradient that is not finite is left to PyTorch.
         ratio = (factor / clipping.clip_factor(norm, clip.limit)).nan_to_num(1.0, 1.0)
         scale([gradient for gradient in gradients if gradient is not None], ratio)
 
     def _contribute_zeros(self, average: Average) -> None:
         zero = accumulator_for(self._parameters)
-        self._common_factor(zero.new_zeros(1, clipping.REPORT_LENGTH), zero, average)
+        self._common_factors(zero.new_zeros(1, clipping.REPORT_LENGTH), zero, average)
         if not self._has_called:
             # A script may clip only if its own norm is large.
             self._edits.forget()
@@ -178,6 +182,8 @@ class CommonClipping:
         anyone = self.finish_round(average, self._edits.has_seen_edit)
         clipped = None
         if anyone.has_edited and not anyone.leaves:
+            if self._is_outlier:
+                self._edits.forget()
             factor = loss_scale(self._runner.user_optimizer)
             clipped = self._guard(partial(self._edits.find_own_clipping, 1.0 if factor is None else float(factor)))
         self._end_step()
@@ -190,6 +196,7 @@ class CommonClipping:
         meetings = self._runner.meetings
         meetings.step_count += CALLS_PER_STEP - meetings.step_count % CALLS_PER_STEP
         self._is_first_step = False
+        self._is_outlier = False
         self._has_called = False
 
     def _meet(self, own: Flags) -> Flags:
@@ -207,9 +214,9 @@ class CommonClipping:
             self._has_seen_edit |= earlier.any("has_edited")
         return own if own.leaves else Flags(**header.flags())
 
-    def _common_factor(self, report: Tensor, norm: Tensor, average: Average) -> Tensor:
+    def _common_factors(self, report: Tensor, norms: Tensor, average: Average) -> Tensor:
         average(report.view(-1))
-        return clipping.common_factors(report, norm, self._runner.gradient_probe.add_shards)[0]
+        return clipping.common_factors(report, norms, self._runner.gradient_probe.add_shards)
 
 
 def accumulator_for(parameters: Sequence[Tensor]) -> Tensor:

@@ -261,11 +261,11 @@ class Simulator(Runner):
             if self._gossip:
                 self._step_of_gossip(self._gossip, float(loss) / self.n)
             else:
-                self._step_of_algorithm(loss)
+                self._step_of_algorithm()
             self.optimizers.follow_averages()
         return losses
 
-    def _step_of_algorithm(self, loss: Tensor) -> None:
+    def _step_of_algorithm(self) -> None:
         if not self.algorithm.centralized:
             self.clip_gradients()
         if self.algorithm.needs_gradient:
@@ -273,8 +273,6 @@ class Simulator(Runner):
             self._mark_present()
         if self.algorithm.centralized:
             self.clip_gradients()
-        if self.gain_loop:
-            self.gain_loop.loss = loss
         is_coupled = bool(self.gain_loop and self.gain_loop.is_coupled)
         self.optimizers.fills_gradients = is_coupled or self.method.fills_gradients
         self.finish_step(partial(self.optimizers.update, self.gain_loop))

@@ -2,6 +2,7 @@
 
 import copy
 import io
+import math
 import re
 import warnings
 from functools import partial
@@ -13,6 +14,7 @@ from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import nn, optim
 
+from hvd_gossip.algorithms.feedback.gain import GainCap
 from hvd_gossip.algorithms.feedback.statistics import Sampler
 from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.algorithms.registry import GOSSIP_ON_GRAPH
@@ -256,3 +258,23 @@ def test_a_run_shows_its_gain_in_its_lines_records_curves_and_report(tmp_path, c
     main(["report", str(run), f"--out={page}"])
     assert "gain" in (page / "feedback.csv").read_text()
     assert "no modeled time" not in (page / "report.html").read_text()
+
+
+def test_the_cap_does_not_depend_on_a_constant_in_the_loss():
+    def final_cap(constant):
+        adamw = partial(optim.AdamW, lr=0.5)
+        sim = Simulator(build_model(), 16, adamw, lambda *arguments: loss(*arguments) + constant, graph="ring")
+        for step in range(12):
+            sim.step(batch(step, 16))
+        return sim.feedback.gain_cap.value
+
+    assert final_cap(0.0) == final_cap(1000.0) < 2
+
+
+@pytest.mark.parametrize("progress", [0.0, math.inf])
+@pytest.mark.parametrize("total_steps", [1, 1000])
+@pytest.mark.parametrize(("excess", "expected"), [(0.15, 4.0), (0.25, 3.4)])
+def test_a_cap_without_a_history_compares_with_the_latest_decrease(progress, total_steps, excess, expected):
+    cap = GainCap(progress=progress)
+    cap.update(excess, decrease=1.0, steps=1, total_steps=total_steps, replicas=16)
+    assert cap.value == pytest.approx(expected)

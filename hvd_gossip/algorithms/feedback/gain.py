@@ -9,7 +9,8 @@ keeps its length. Averages over time then lag behind. So g stands for the gradie
 leaves out the large common part of the first steps; the floors of the second moments account for that part.
 
 Longer steps also drive the replicas apart, and a sparse graph cannot always pull them back. On a graph, all gains are
-therefore capped. The cap falls while the excess loss is a large part of the training loss, and otherwise rises.
+therefore capped. The cap falls while the excess loss is large beside the decrease of the loss in a step, and otherwise
+rises. That ratio depends neither on the scale of the loss nor on a constant in it.
 
 Source: Johnson et al., AdaScale SGD: A User-Friendly Algorithm for Distributed Training (2020), arXiv:2007.05105, uses
 the same ratio to scale the learning rate of centralized SGD.
@@ -35,15 +36,13 @@ CLIPPED_POWER = 1.0
 power that stayed high would make some models unstable near their highest learning rate."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
-MAX_EXCESS = 0.05
-"""The cap falls while the excess loss is above this fraction of the training loss."""
+MAX_EXCESS = 0.2
+"""The cap falls while the excess loss is above this fraction of the recent decrease of the loss per step."""
 CAP_FALL = 0.85
 CAP_RISE = 1.05
 """Per step. The cap has to fall faster than an unstable direction grows."""
 PROGRESS_DECAY = 0.995
 """Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
-LOSS_PER_PROGRESS = 0.06
-"""Where the loss is not known, as in the replays of a CUDA graph, this multiple of its recent decrease stands in."""
 
 
 @dataclass
@@ -56,7 +55,7 @@ class GainCap:
 
     Example:
         >>> cap = GainCap()
-        >>> cap.update(excess=0.5, loss=1.0, decrease=0.0, steps=1, replicas=16)
+        >>> cap.update(excess=0.5, decrease=1.0, steps=1, total_steps=1, replicas=16)
         >>> cap.value
         3.4
     """
@@ -64,19 +63,23 @@ class GainCap:
     value: float = math.inf
     progress: float = 0.0
 
-    def update(self, excess: float, loss: float, decrease: float, steps: int, replicas: int) -> None:
+    def update(self, excess: float, decrease: float, steps: int, total_steps: int, replicas: int) -> None:
         """Take a measurement into account.
 
         Args:
             excess: the excess loss.
-            loss: the mean magnitude of the replicas' losses, or 0 if it is not known.
             decrease: of the loss of the mean model in that step, to first order.
             steps: the number of steps that the measurement stands for.
-            replicas: their number.
+            total_steps: the number of steps so far, including the measured one.
+            replicas: the number of replicas.
         """
-        self.progress = PROGRESS_DECAY**steps * self.progress + steps * decrease
-        scale = loss or LOSS_PER_PROGRESS * abs(self.progress)
-        factor = CAP_FALL if excess > MAX_EXCESS * scale else CAP_RISE
+        summed_steps = (1 - PROGRESS_DECAY**total_steps) / (1 - PROGRESS_DECAY)
+        if self.progress in (0, math.inf):
+            # The earlier steps are unknown after a change of size, and in states of releases without a cap.
+            self.progress = summed_steps * decrease
+        else:
+            self.progress = PROGRESS_DECAY**steps * self.progress + steps * decrease
+        factor = CAP_FALL if excess > MAX_EXCESS * abs(self.progress) / summed_steps else CAP_RISE
         highest = replicas**0.5
         self.value = min(max(1.0, min(self.value, highest) * factor**steps), highest)
 

@@ -91,8 +91,7 @@ class Feedback:
         traffic: the data that one rank has sent for measurements.
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
-        caps_gain: whether the excess loss is compared with the training loss, to cap the gain.
-        loss: the sum of the magnitudes of the local replicas' losses in this step, if the runner knows it.
+        caps_gain: whether the gain is capped by the excess loss.
         updated: for each optimizer, its parameters in this step, and which of them it updates.
     """
 
@@ -110,7 +109,6 @@ class Feedback:
         self.traffic = Traffic()
         self.trained_ids: Collection[int] | None = None
         self.is_coupled = False
-        self.loss: Tensor | None = None
         self.updated: dict[int, tuple[Trained, Mask]] = {}
         self.caps_gain = False
         self._may_delay_squares = False
@@ -254,8 +252,8 @@ class Feedback:
 
     def end_step(self, blocks: int = 1) -> None:
         """Start the sum of the samples once so many optimizers have given theirs, and use the sums that are due."""
-        if measurement := self.measurements.complete(blocks):
-            self._start_sum(measurement)
+        if self.measurements.is_complete(blocks):
+            self._start_sum()
         self.state.counted_steps += 1
         self.state.gain_sum += self.gain
         if self.state.step == 0 and self.second_moments.has_floors:
@@ -263,7 +261,6 @@ class Feedback:
         for measurement, mean in self.measurements.take_due(self._last_due_step, self.traffic):
             if estimates := estimates_of(measurement, mean):
                 self._use(measurement, estimates)
-        self.loss = None
         self._shrinkage = None
         self._release_tensors()
         self.state.step += 1
@@ -284,12 +281,9 @@ class Feedback:
             return self.state.step
         return self.state.step - LAG
 
-    def _start_sum(self, measurement: Measurement) -> None:
+    def _start_sum(self) -> None:
         step = self.state.step
-        numbers = []
-        if self.caps_gain and measurement.epsilons:
-            numbers.append(self.loss)
-        self.measurements.start_sum(numbers, self._measure_clipping(), self.size, self.traffic)
+        self.measurements.start_sum(self._measure_clipping(), self.size, self.traffic)
         limit = min(MAX_GAP, 1 + step // STEPS_PER_GAP)
         self.state.due = step + 1 + int(hash64(np.array([step], np.uint64))[0]) % limit
 
@@ -318,7 +312,7 @@ class Feedback:
         # A clipped step that was sampled without the momenta would dominate the running means for long.
         lacks_momenta = has_floors and estimates.shrinkage < CLIPPED and not measurement.has_momenta
         if self.caps_gain and measurement.epsilons:
-            self.gain_cap.update(state.excess, estimates.loss, estimates.decrease, steps, self.size)
+            self.gain_cap.update(state.excess, estimates.decrease, steps, measurement.step + 1, self.size)
         if measurement.epsilons and not lacks_momenta:
             by_update = np.array(measurement.by_update)
             squares = np.where(by_update[:, None], estimates.updates, estimates.deviations)

@@ -138,17 +138,14 @@ class Measurements:
         updated = take(parameters.current())
         self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated, *momenta]))
 
-    def complete(self, blocks: int) -> Measurement | None:
-        """Return the current measurement once so many optimizers have given their samples."""
-        return self._measurement if len(self._samples) >= blocks else None
+    def is_complete(self, blocks: int) -> bool:
+        """Return whether so many optimizers have given their samples for the current measurement."""
+        return self._measurement is not None and len(self._samples) >= blocks
 
-    def start_sum(
-        self, numbers: Sequence[Tensor | None], shrinkage: Callable[[], float], size: int, traffic: Traffic
-    ) -> None:
+    def start_sum(self, shrinkage: Callable[[], float], size: int, traffic: Traffic) -> None:
         """Start the sum of a complete measurement.
 
         Args:
-            numbers: are summed behind the samples; None stands for zero.
             shrinkage: returns the factor by which the gradients were clipped.
             size: the number of replicas.
             traffic: counts what a rank sends.
@@ -156,9 +153,6 @@ class Measurements:
         assert self._measurement
         stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
         traffic.time_on([stacked])
-        present = [stacked.new_zeros(1) if number is None else number.to(stacked).view(1) for number in numbers]
-        copies = list(map(accelerator.HostCopy, present))
-        # This copy comes last, because its arrival tells that the others have arrived too.
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(self._measurement.lengths)
         length = sampler.length + stacked.shape[2] * self._measurement.has_momenta
@@ -171,7 +165,7 @@ class Measurements:
             g, x, updated, *momenta = samples.values().numpy()
             values = sampler.contribution(g, x, updated, shrinkage())
             sums = [sample.sum(axis=0, dtype=np.float64).astype(x.dtype) for sample in momenta]
-            return np.concatenate([values, *sums, *(number.values().numpy() for number in copies)])
+            return np.concatenate([values, *sums])
 
         self.pending.append((self._measurement, self._means.start(contribution, samples.has_arrived)))
         self._samples = {}

@@ -39,7 +39,6 @@ class Estimates(NamedTuple):
         excess: `mean_i <g_i, x_i - mean x> / 2`, which is `mean_i f(x_i) - f(mean x)` for a quadratic loss f.
         decrease: `-<mean g, mean u>`, the decrease of the loss of the mean model to first order.
         shrinkage: the mean factor by which the gradients were clipped.
-        loss: the mean magnitude of the replicas' losses, or 0 if they have not contributed it.
     """
 
     gradients: np.ndarray
@@ -48,7 +47,6 @@ class Estimates(NamedTuple):
     excess: float
     decrease: float
     shrinkage: float
-    loss: float
 
 
 @lru_cache(maxsize=16)
@@ -113,7 +111,7 @@ class Sampler:
     def estimates(self, mean: np.ndarray, has_momenta: bool = False) -> Estimates | None:
         """Return the estimates from the mean contribution of all replicas, or None if that is not finite.
 
-        The sampled momenta may follow at the end of a contribution, and then the magnitude of the loss.
+        The sampled momenta may follow at the end of a contribution. Stored ones may end with a loss, which is ignored.
         """
         if not np.isfinite(mean).all():
             return None
@@ -122,7 +120,6 @@ class Sampler:
         values = mean.astype(np.float64)
         mean = values[: self.length]
         momenta = values[self.length : end]
-        losses = values[end:]
         g, u, x = mean[:length].reshape(3, -1)
         g_squares, u_squares = mean[length:-3].reshape(2, -1)
         product, has_data, clipped = mean[-3:].tolist()
@@ -141,7 +138,6 @@ class Sampler:
             excess=float(product - g * x @ self._weights) / 2 / unit,
             decrease=-float(g * u @ self._weights) / unit,
             shrinkage=shrinkage,
-            loss=float(losses.sum()) / unit,
         )
 
     def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:

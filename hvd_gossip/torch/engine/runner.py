@@ -238,7 +238,7 @@ class OptimizerRunner:
         self.gradient_probe.forget_clipping()
         if self.methods.running == self.method:
             self.engine.after_backward()
-        elif self.method.has_feedback or self.method.may_delay:
+        elif self.method.may_delay:
             self.gradient_probe.take_loss()
         if self.backward_passes.ends_with_mean and not self.backward_passes.are_incomplete and not self.is_shut_down:
             self.meetings.meet_after_backward()

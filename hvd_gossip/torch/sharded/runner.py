@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import statistics
-from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Take
+from hvd_gossip.algorithms.feedback.measurements import Measurements, Take
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.algorithms.method_choice import Request
@@ -104,17 +104,6 @@ class ShardedFeedback(RankFeedback):
     def _new_measurements(self, means: BackgroundMeans, is_asynchronous: bool) -> Measurements:
         return ShardedMeasurements(self._sharding, means, is_asynchronous)
 
-    def _start_sum(self, measurement: Measurement) -> None:
-        if self.caps_gain and measurement.epsilons:
-            # Each shard has its own batch, but all of them have to take the same decisions.
-            mesh = self._sharding.mesh
-            total = torch.zeros((), device=mesh.device_type)
-            if self.loss is not None:
-                total += self.loss.to(total.device)
-            dist.all_reduce(total, group=mesh.get_group())
-            self.loss = total / mesh.size()
-        super()._start_sum(measurement)
-
 
 class ShardedProbe(GradientProbe):
     """Lets all shards of a replica clip by the same factor."""
@@ -157,8 +146,7 @@ class ShardedMixingEngine(MixingEngine):
         return world.current()
 
     def _new_feedback(self) -> RankFeedback:
-        runner = self._runner
-        return ShardedFeedback(runner.sharding, self._guard, runner.gradient_probe, self.algorithm.asynchronous)
+        return ShardedFeedback(self._runner.sharding, self._guard, self.algorithm.asynchronous)
 
 
 class ShardedMeanEngine(MeanEngine):

@@ -96,7 +96,7 @@ class MixingEngine(Runner, Engine):
         self._is_open = False
 
     def _new_feedback(self) -> RankFeedback:
-        return RankFeedback(self._world, self._guard, self._runner.gradient_probe, self.algorithm.asynchronous)
+        return RankFeedback(self._world, self._guard, self.algorithm.asynchronous)
 
     def _connect_clipping(self) -> None:
         with self._resources.collect():
@@ -192,8 +192,6 @@ class MixingEngine(Runner, Engine):
         runner = self._runner
         self.begin_step()
         scaler = unscale(runner.user_optimizer)
-        if scaler.present and self.gain_loop:
-            runner.gradient_probe.unscale(runner.user_optimizer)
         if self.gain_loop:
             self.gain_loop.agree()
         self._parameters.trained.begin_step(self.optimizer)
@@ -307,8 +305,6 @@ class MixingEngine(Runner, Engine):
             self._baseline.discard()
 
     def after_backward(self) -> None:
-        if self.gain_loop:
-            self.gain_loop.after_backward(self.optimizer)
         clipping = self._common_clipping
         if clipping and clipping.checks_edits and not self._passes.are_incomplete:
             # FSDP and DistributedDataParallel write gradients in callbacks that they have queued after this one.

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms.feedback.loop import Feedback, FeedbackState, initial_state
-from hvd_gossip.algorithms.feedback.optimizer_kinds import normalizes
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
@@ -20,7 +19,6 @@ from hvd_gossip.comm.transport.headers import Guard, LateHeaders
 from hvd_gossip.migrations.few_bits import has_delayed_squares
 from hvd_gossip.migrations.states import upgrade_feedback
 from hvd_gossip.torch.engine.base import Closure
-from hvd_gossip.torch.engine.gradient_probe import GradientProbe
 from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
 from hvd_gossip.utils.torch_internals import (
@@ -41,15 +39,13 @@ class RankFeedback(Feedback):
     Args:
         world: the ranks, which create it together.
         guard: is given every call that needs other ranks.
-        probe: measures the backward passes.
         is_asynchronous: whether the ranks step at their own pace, and so have no state in common.
     """
 
-    def __init__(self, world: World, guard: Guard, probe: GradientProbe, is_asynchronous: bool) -> None:
+    def __init__(self, world: World, guard: Guard, is_asynchronous: bool) -> None:
         self._world = world
         super().__init__(world.size, self._connect(guard), is_asynchronous)
         self._loaded: Mapping[str, Any] | None = None
-        self._probe = probe
 
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
@@ -116,16 +112,6 @@ class RankFeedback(Feedback):
         entries = loop.take_summary()
         self._loaded = {**self._loaded, "loop": asdict(loop)}
         return entries
-
-    def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
-        """Probe a backward pass if the next step may be measured. A loaded state decides that only in the step."""
-        if self.caps_gain and (self.is_measured or self._loaded is not None) and normalizes(optimizer):
-            self._probe.take_loss()
-
-    def end_step(self, blocks: int = 1) -> None:
-        self.loss = self._probe.loss
-        self._probe.loss = None
-        super().end_step(blocks)
 
     def _before_update(self, block: int, trained: Trained, skips: bool) -> None:
         if self.is_coupled:

@@ -8,6 +8,7 @@ without a message.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 
@@ -17,7 +18,7 @@ import torch
 from hvd_gossip.algorithms.drift import TRIED_ROUNDS, Mix, find_drift, mixing_functions, tried_rounds
 from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, correction_factors
 from hvd_gossip.algorithms.feedback.loop import Feedback
-from hvd_gossip.algorithms.feedback.trained import Block, trained_parameters
+from hvd_gossip.algorithms.feedback.trained import Block, Outlines, trained_parameters
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.seeds import generator
 
@@ -76,10 +77,13 @@ class MomentumCorrection:
 
     Attributes:
         share: that of the current round.
+        is_immediate: whether nothing can move a tensor between `prepare` and `apply` in this step.
     """
 
     def __init__(self) -> None:
         self.share = 0.0
+        self.is_immediate = False
+        self._outlines: dict[int, Outlines] = defaultdict(dict)
         self._trial: tuple[Schedule, int, int] | None = None
         self._shares: dict[tuple[int, ...], float] = {}
         self._updates: dict[int, LocalUpdate] = {}
@@ -119,7 +123,7 @@ class MomentumCorrection:
                 gains = feedback.gains.values
                 self._updates[index] = feedback.update_of(index)
             else:
-                trained = trained_parameters(block)
+                trained = trained_parameters(block, outlines=self._outlines[index])
                 stepping = trained.has_gradients()
                 gains = [1.0] * sum(len(group["params"]) for group in block.optimizer.param_groups)
                 if index not in self._updates:
@@ -132,4 +136,4 @@ class MomentumCorrection:
     def apply(self, arrived: Collection[int] | None = None) -> None:
         """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
         for update in self._updates.values():
-            update.correct_momentum(arrived)
+            update.correct_momentum(arrived, may_have_moved=not self.is_immediate)

@@ -167,6 +167,11 @@ class FlatParameters(Claim):
         self.scatter()
 
     @property
+    def has_outside(self) -> bool:
+        """Whether a gathered parameter is outside."""
+        return bool(self._outside)
+
+    @property
     def has_aliases(self) -> bool:
         """Whether a gathered parameter is outside, or other tensors than the parameters have their memory."""
         return bool(self._outside) or any(count_tensors(s) > self._users[slot] for slot, s in self._storages.items())

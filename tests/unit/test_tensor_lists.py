@@ -37,17 +37,20 @@ def test_kernels_get_only_tensors_that_are_alike():
 def test_a_list_follows_new_memory_and_new_tensors():
     parameter = nn.Parameter(torch.zeros(4))
     tensors = TensorList([parameter, None])
-    assert tensors.current() is tensors.current([parameter, None]) is tensors
+    assert tensors.current() is tensors
+    assert TensorList([parameter, None], tensors.outline).outline is tensors.outline
+    assert TensorList([parameter[:2], None], tensors.outline).forms.lengths.tolist() == [2, 0]
     parameter.data = torch.zeros(6)
     assert tensors.current().addresses.tolist() == [parameter.data_ptr(), 0]
     assert tensors.current().forms.lengths.tolist() == [6, 0]
-    assert tensors.current([parameter, torch.zeros(2)]).forms.lengths.tolist() == [6, 2]
+    assert TensorList([parameter, None], tensors.outline).forms.lengths.tolist() == [6, 0]
 
 
 def test_the_caches_keep_no_tensor_alive():
     tensor = torch.zeros(4)
     reference = weakref.ref(tensor)
-    elementwise(TensorList([tensor]).forms)
+    outline = TensorList([tensor]).outline
+    elementwise(outline.forms)
     del tensor
     gc.collect()
     assert reference() is None

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.trained import Trained
-from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
+from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, indices_of, missing_tensors
 from hvd_gossip.mixing.kernels.updates import Corrections, correct_momenta, scale_updates
 from hvd_gossip.mixing.layout import kind_of, memory_like
 from hvd_gossip.utils import accelerator
@@ -34,25 +34,32 @@ class LocalUpdate:
         self._copied_forms: tuple[Any, ...] = ()
         self._scaled: dict[float | Tensor, np.ndarray] = {}
         self._corrections: Corrections | None = None
-        self._device_steps: dict[int, float] = {}
+        self._is_copied: Mask | bool = False
+        # By position, with NaN for the counts that are not on a GPU.
+        self._device_steps = np.empty(0)
         self._options: list[tuple[MutableMapping[str, Any], dict[str, Any]]] = []
 
-    def steps_of(self, trained: Trained, states: Sequence[Mapping[str, Any]]) -> list[float]:
+    def steps_of(self, trained: Trained) -> np.ndarray:
         """Return how many steps the optimizer has taken for each parameter, or 0 if it does not count them."""
-        steps = []
-        for position, state in zip(trained.positions.tolist(), states, strict=True):
-            step = self._device_steps.get(position, state.get("step", 0.0))
+        if (lacking := trained.positions.max(initial=-1) + 1 - len(self._device_steps)) > 0:
+            self._device_steps = np.append(self._device_steps, np.full(lacking, np.nan))
+        steps = self._device_steps[trained.positions]
+        unknown = indices_of(np.isnan(steps))
+        states = trained.states()
+        counts = [states[index].get("step", 0.0) for index in unknown]
+        steps[unknown] = list(map(float, counts))
+        parameters = trained.parameters
+        if any(accelerator.is_on_device(parameters.tensors[index]) for index, _ in parameters.forms.by_kind):
             # Fused and capturable optimizers count on the GPU. Reading waits for it, so each count is read only once.
-            if isinstance(step, Tensor) and accelerator.is_on_device(step):
-                step = self._device_steps[position] = float(step)
-            steps.append(float(step))
+            for index, count in zip(unknown, counts, strict=True):
+                if isinstance(count, Tensor) and accelerator.is_on_device(count):
+                    self._device_steps[trained.positions[index]] = steps[index]
         return steps
 
     def count_step(self, trained: Trained, stepping: Mask) -> None:
         """Note that the optimizer has updated the selected parameters."""
-        if self._device_steps:
-            for position in self._device_steps.keys() & trained.positions[stepping].tolist():
-                self._device_steps[position] += 1
+        positions = trained.positions[stepping]
+        self._device_steps[positions[positions < len(self._device_steps)]] += 1
 
     def _copy(self, trained: Trained, where: Mask) -> None:
         """Copy the selected parameters into `_copy_list`. Memory is allocated only for those that ever need a copy."""
@@ -103,7 +110,7 @@ class LocalUpdate:
         def rectification(group: Mapping[str, Any], step: float) -> float:
             return optimizer_kinds.rectification(group, max(1, step + steps_ahead))
 
-        return np.where(trained.by_step(rectification, self.steps_of(trained, trained.states())), own, 1.0)
+        return np.where(trained.by_step(rectification, self.steps_of(trained)), own, 1.0)
 
     def _lengthen_steps(self, optimizer: torch.optim.Optimizer, group: Any, factor: float) -> None:
         """Raise the learning rate of a group until `restore_options`, without changing its weight decay."""
@@ -128,7 +135,10 @@ class LocalUpdate:
         self.restore_options()
         scaled = self._scaled
         self._scaled = {}
+        self._is_copied = False
         for decay, gains in scaled.items():
+            # The kernel leaves its results in the copies too, which stay valid unless a hook writes.
+            self._is_copied = self._is_copied | ((gains != 1) & trained.is_plain)
             scale_updates(trained.parameters, self._copy_list, gains, decay)
 
     def prepare_correction(
@@ -147,17 +157,19 @@ class LocalUpdate:
         where = stepping & (shares != 0)
         if True not in where.tolist():
             return
-        states = trained.states()
-        momenta, squares, has_state = momenta_of(trained, states)
+        momenta, squares, has_state = momenta_of(trained)
         step_per_momentum = partial(optimizer_kinds.step_per_momentum, trained.optimizer)
-        scales = trained.by_step(step_per_momentum, self.steps_of(trained, states)) * self._gains_of(trained, gains)
+        # Only the variants of Adam depend on their counts of steps.
+        is_adam = isinstance(trained.optimizer, optimizer_kinds.ADAM)
+        steps = self.steps_of(trained) if is_adam else np.zeros(len(trained))
+        scales = trained.by_step(step_per_momentum, steps) * self._gains_of(trained, gains)
         own = np.divide(shares, scales, out=np.zeros(len(trained)), where=where & has_state & (scales != 0))
         is_due = own != 0
         if True in is_due.tolist():
-            self._copy(trained, is_due)
+            self._copy(trained, is_due & np.logical_not(self._is_copied))
             self._corrections = Corrections(trained.parameters, self._copy_list, momenta, squares, own)
 
-    def correct_momentum(self, arrived: Collection[int] | None = None) -> None:
+    def correct_momentum(self, arrived: Collection[int] | None, may_have_moved: bool) -> None:
         """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
         corrections = self._corrections
         if corrections is None:
@@ -169,20 +181,23 @@ class LocalUpdate:
             if True in (left != 0):
                 self._corrections = corrections._replace(factors=left)
             corrections = corrections._replace(factors=np.where(is_due, corrections.factors, 0.0))
-        correct_momenta(corrections)
+        correct_momenta(corrections.current() if may_have_moved else corrections)
 
 
-def momenta_of(trained: Trained, states: Sequence[Mapping[str, Any]]) -> tuple[TensorList, TensorList, Mask]:
+def momenta_of(trained: Trained) -> tuple[TensorList, TensorList, Mask]:
     """Return the momenta, the second moments by whose roots a step divides them, and which can be corrected."""
+    states = trained.states()
     if not isinstance(trained.optimizer, optimizer_kinds.ADAM):
         buffers = [state.get("momentum_buffer") for state in states]
-        momenta = TensorList([None if buffer is None or buffer.is_sparse else buffer for buffer in buffers])
+        momenta = trained.read("momenta", [None if b is None or b.is_sparse else b for b in buffers])
         return momenta, missing_tensors(len(states)), momenta.forms.is_present
-    momenta = trained.read_state(states, "exp_avg")
-    squares = [state.get("exp_avg_sq") for state in states]
-    for index in trained.with_option("amsgrad"):
-        squares[index] = states[index]["max_exp_avg_sq"] if squares[index] is not None else None
-    moments = trained.read("exp_avg_sq", squares)
+    momenta = trained.read_state("exp_avg")
+    moments = trained.read_state("exp_avg_sq")
+    if maximized := trained.with_option("amsgrad"):
+        squares = list(moments.tensors)
+        for index in maximized:
+            squares[index] = states[index].get("max_exp_avg_sq")
+        moments = trained.read("maxima", squares)
     return momenta, moments, momenta.forms.is_present & moments.forms.is_present & ~momenta.forms.is_complex
 
 

@@ -10,6 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import starmap
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,7 @@ from hvd_gossip.algorithms.feedback.gain import GainCap, Gains
 from hvd_gossip.algorithms.feedback.local_update import LocalUpdate
 from hvd_gossip.algorithms.feedback.measurements import Measurement, Measurements, Momenta
 from hvd_gossip.algorithms.feedback.second_moments import Floors, SecondMoments
-from hvd_gossip.algorithms.feedback.trained import Block, Trained, trained_parameters
+from hvd_gossip.algorithms.feedback.trained import Block, Outlines, Trained, trained_parameters
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.migrations.states import upgrade_feedback
@@ -92,6 +93,7 @@ class Feedback:
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
         caps_gain: whether the gain is capped by the excess loss.
+        is_plain: whether no code of the script runs in this step, so that its tensors stay where they are.
         updated: for each optimizer, its parameters in this step, and which of them it updates.
     """
 
@@ -114,7 +116,9 @@ class Feedback:
         self._may_delay_squares = False
         self._shrinkage: Tensor | None = None
         self._updates: dict[int, LocalUpdate] = {}
-        self._lists: dict[int, dict[str, TensorList]] = defaultdict(dict)
+        self.is_plain = False
+        self._trained: dict[int, Trained] = {}
+        self._outlines: dict[int, Outlines] = defaultdict(dict)
 
     def follow(self, capabilities: Capabilities, streams: bool) -> None:
         """Serve an algorithm from the next step on. The gains of an earlier one remain valid."""
@@ -152,16 +156,19 @@ class Feedback:
         self._mixer = mixer
         self._release_tensors()
         if self.second_moments.delayed:
-            self.second_moments.take_delayed(list(blocks()), mixer, self._lists)
+            self.second_moments.take_delayed(list(starmap(self._find_trained, enumerate(blocks()))), mixer)
 
     def _release_tensors(self) -> None:
         """Forget what a step has read of the optimizers, whose state the script may replace or move afterwards."""
-        self._lists.clear()
+        self._trained.clear()
         self.updated.clear()
 
     def _find_trained(self, index: int, block: Block) -> Trained:
         """Return the parameters that an optimizer trains now, and make room for their gains."""
-        trained = trained_parameters(block, self.trained_ids, self._lists[index])
+        if self.is_plain and index in self._trained:
+            return self._trained[index]
+        trained = trained_parameters(block, self.trained_ids, self._outlines[index], self.is_plain)
+        self._trained[index] = trained
         if trained:
             self.gains.extend(int(trained.positions[-1]) + 1)
         return trained
@@ -234,21 +241,19 @@ class Feedback:
 
     def _momenta(self, block: int, trained: Trained) -> Momenta:
         """Return Adam's momenta before this step."""
-        states = trained.states()
-        steps = self.update_of(block).steps_of(trained, states)
+        steps = self.update_of(block).steps_of(trained)
         biases = trained.by_step(lambda group, step: 1 - float(group["betas"][0]) ** max(1, step), steps)
-        return Momenta(trained.read_state(states, "exp_avg"), biases.tolist())
+        return Momenta(trained.read_state("exp_avg"), biases.tolist())
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
         trained, stepping = self.updated[block]
-        # A custom optimizer may have assigned to `data`.
-        trained.parameters = trained.parameters.current()
+        trained.parameters = trained.current(trained.parameters)
         update = self.update_of(block)
         update.count_step(trained, stepping)
         update.apply_gain(trained)
         self.second_moments.after_update(block)
-        self.measurements.after_update(block)
+        self.measurements.after_update(block, trained)
 
     def end_step(self, blocks: int = 1) -> None:
         """Start the sum of the samples once so many optimizers have given theirs, and use the sums that are due."""

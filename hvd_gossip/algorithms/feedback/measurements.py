@@ -60,15 +60,13 @@ class Sampling(NamedTuple):
     Attributes:
         measurement: what it belongs to.
         take: returns the sample of one tensor for each parameter, `[replicas, samples]`.
-        parameters: the sampled tensors.
-        gradients: their sample.
+        gradients: the sample of the gradients.
         before: that of the parameters before the update.
         momenta: that of the momenta, if it is needed.
     """
 
     measurement: Measurement
     take: Take
-    parameters: TensorList
     gradients: Tensor
     before: Tensor
     momenta: list[Tensor]
@@ -121,21 +119,20 @@ class Measurements:
     ) -> None:
         """Begin the sample of an optimizer."""
         take = self._choose_sample(trained, measurement.lengths, measurement.step)
-        parameters = trained.parameters
         further = []
         if momenta:
             sample = take(momenta.tensors)
             biases = torch.from_numpy(statistics.sampler(measurement.lengths).spread(momenta.biases)).to(sample.dtype)
             further.append(sample / accelerator.to_device(biases, sample.device))
-        self._sampling = Sampling(measurement, take, parameters, take(gradients), take(parameters), further)
+        self._sampling = Sampling(measurement, take, take(gradients), take(trained.parameters), further)
 
-    def after_update(self, block: int) -> None:
+    def after_update(self, block: int, trained: Trained) -> None:
         """Complete the sample of an optimizer, if one has been begun."""
         if not self._sampling:
             return
-        self._measurement, take, parameters, gradients, before, momenta = self._sampling
+        self._measurement, take, gradients, before, momenta = self._sampling
         self._sampling = None
-        updated = take(parameters.current())
+        updated = take(trained.parameters)
         self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated, *momenta]))
 
     def is_complete(self, blocks: int) -> bool:

@@ -114,9 +114,8 @@ class Floors:
         has_gain = gains != 1
         if True not in has_gain.tolist():
             return None
-        states = trained.states()
-        momenta = trained.read_state(states, "exp_avg")
-        moments = trained.read_state(states, "exp_avg_sq")
+        momenta = trained.read_state("exp_avg")
+        moments = trained.read_state("exp_avg_sq")
         factors = np.minimum(gains**2, self._max_factor) / self._bias
         return momenta, moments, np.where(has_gain & momenta.forms.is_present, factors, 0.0)
 
@@ -164,9 +163,8 @@ class SecondMoments:
             later = tensors.forms.is_present
             if mean is not None:
                 # An optimizer creates its state only in its first step.
-                states = trained.states()
-                decays = by_step(trained, states, partial(optimizer_kinds.second_moment_decay, trained.optimizer))
-                now = later & np.array(list(map(bool, states))) & (decays > 0)
+                decays = by_step(trained, partial(optimizer_kinds.second_moment_decay, trained.optimizer))
+                now = later & np.array(list(map(bool, trained.states()))) & (decays > 0)
                 self._replaced.append(Share(trained, now, mean, tensors))
                 later = later & ~now
             if True in later:
@@ -183,12 +181,11 @@ class SecondMoments:
         if is_before_update:
             # The optimizer has yet to add the own square.
             floor -= 1
-        states = trained.states()
         weight = partial(optimizer_kinds.second_moment_weight, optimizer, is_before_step=is_before_update)
-        weights = np.where(where, by_step(trained, states, weight), 0.0)
+        weights = np.where(where, by_step(trained, weight), 0.0)
         shapes = trained.parameters.forms.shapes
         for name, dim in optimizer_kinds.second_moment_names(optimizer).items():
-            moments = trained.read_state(states, name)
+            moments = trained.read_state(name)
             replacements = Replacements(moments, weights, mean, values, trained.rows, trained.spans, dim, shapes)
             few_bits.replace_squares(replacements, floor)
 
@@ -199,7 +196,7 @@ class SecondMoments:
             return
         trained, where, mean, values = self._later.pop(block)
         assert values
-        self._replace(Share(trained, where, mean, values.current().as_matrices(trained.rows)))
+        self._replace(Share(trained, where, mean, trained.current(values).as_matrices(trained.rows)))
         if maximized := trained.with_option("amsgrad"):
             states = trained.states()
             for state in filter(None, [states[index] for index in maximized if where[index]]):
@@ -210,7 +207,7 @@ class SecondMoments:
         """Leave valid second moments after an optimizer has raised an error before it added its own squares."""
         for trained, where, _, _ in self._replaced:
             for name in optimizer_kinds.second_moment_names(trained.optimizer):
-                moments = trained.read_state(trained.states(), name)
+                moments = trained.read_state(name)
                 for moment in moments.select(where & moments.forms.is_present):
                     real(moment).abs_()
         self._replaced = []
@@ -222,15 +219,12 @@ class SecondMoments:
             work = mixer.start_packed(PackedSquares(delayed.own), in_background=True)
             self.delayed = delayed._replace(work=work)
 
-    def take_delayed(
-        self, optimizers: Sequence[Block], mixer: Mixer, lists: dict[int, dict[str, TensorList]] | None = None
-    ) -> None:
-        """Add the mean square that the last step has left to this one. `lists` has those of `Trained`, by optimizer."""
+    def take_delayed(self, optimizers: Sequence[Trained], mixer: Mixer) -> None:
+        """Add the mean square that the last step has left to this one."""
         assert self.delayed
         positions, own, work = self.delayed
         self.delayed = None
-        lists = {} if lists is None else lists
-        blocks = [Trained(block, positions, lists.setdefault(index, {})) for index, block in enumerate(optimizers)]
+        blocks = [trained.at(positions) for trained in optimizers]
         if own.shape[-1] != SQUARE_BYTES * blocks[0].spans.blocks:
             # A checkpoint may have been saved for another shard.
             return
@@ -272,7 +266,7 @@ def remove_gains(optimizers: Sequence[Block], feedback: Mapping[str, Any]) -> No
         # The states are averaged next, so one replica's squares serve as well as their mean.
         rows = torch.atleast_2d(delayed.own)
         moments.delayed = delayed._replace(own=PackedSquares(rows).sum(rows, 1 / len(rows), Place(0, 0)))
-        moments.take_delayed(optimizers, IdentityMixer(1, Traffic()))
+        moments.take_delayed([Trained(block, delayed.positions) for block in optimizers], IdentityMixer(1, Traffic()))
     for optimizer, _ in optimizers:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         for parameter, gain in zip(parameters, feedback["gains"]["values"], strict=False):
@@ -342,12 +336,10 @@ def pack_copy(gradients: Gradients, index: int, limit: float) -> None:
     few_bits.pack_matrix_squares(matrix, packed[:, int(spans.first_blocks[index]) * SQUARE_BYTES :], floor, limit)
 
 
-def by_step(
-    trained: Trained, states: Sequence[Mapping[str, Any]], option: Callable[[Mapping[str, Any], float], float]
-) -> np.ndarray:
+def by_step(trained: Trained, option: Callable[[Mapping[str, Any], float], float]) -> np.ndarray:
     """Return the decay or the weight of each second moment. Only Adafactor needs its counts of steps for that."""
     if isinstance(trained.optimizer, torch.optim.Adafactor):
-        return trained.by_step(option, [float(state.get("step", 0.0)) for state in states])
+        return trained.by_step(option, np.array([float(state.get("step", 0.0)) for state in trained.states()]))
     return trained.by_group(lambda group: float(option(group, 0.0)))
 
 

@@ -13,11 +13,13 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.mixing.kernels.segments import Spans, spans_of_rows
-from hvd_gossip.mixing.kernels.tensor_lists import CACHE_SIZE, Mask, TensorList, indices_of
+from hvd_gossip.mixing.kernels.tensor_lists import CACHE_SIZE, Mask, Outline, TensorList, indices_of
 
-__all__ = ["Block", "Trained", "trained_parameters", "whole_of", "wholes_of"]
+__all__ = ["Block", "Outlines", "Trained", "trained_parameters", "whole_of", "wholes_of"]
 
 Group = Mapping[str, Any]
+Outlines = dict[str, Outline]
+"""The plans of an optimizer's lists by name, which last from step to step."""
 NO_STATE: Mapping[str, Any] = {}
 
 
@@ -35,7 +37,9 @@ class Trained:
         block: The optimizer.
         positions: The indices of the parameters among all parameters of the optimizer, in ascending order. They stay
             the same when other parameters are frozen or added.
-        lists: The lists that have been read earlier in this step, by name. Unchanged lists are not read again.
+        outlines: Those of earlier steps, which are updated.
+        is_plain: Whether only PyTorch's own update runs in this step. It moves and replaces no tensor, so each list is
+            checked only once.
 
     Attributes:
         parameters: The parameters.
@@ -43,15 +47,29 @@ class Trained:
         groups: The index of each parameter's group.
     """
 
-    def __init__(self, block: Block, positions: Sequence[int], lists: dict[str, TensorList] | None = None) -> None:
+    def __init__(
+        self, block: Block, positions: Sequence[int], outlines: Outlines | None = None, is_plain: bool = False
+    ) -> None:
         self.optimizer = block.optimizer
         self.rows = block.rows
-        self._lists = {} if lists is None else lists
+        self.is_plain = is_plain
+        self._outlines = {} if outlines is None else outlines
+        self._lists: dict[str, TensorList] = {}
+        self._gradients: list[Tensor | None] = []
+        self._states: list[Mapping[str, Any]] = []
         members = [group["params"] for group in self.optimizer.param_groups]
         every = list(chain.from_iterable(members))
         self.positions, self.groups = find_groups(tuple(positions), tuple(map(len, members)))
         self.parameters = self.read("parameters", [every[position] for position in positions])
-        self.ids = list(map(id, self.parameters.tensors))
+        self.ids = self.parameters.outline.ids
+
+    def at(self, positions: list[int]) -> Trained:
+        """Return the parameters of the same optimizer at these positions."""
+        return self if positions == self.positions.tolist() else Trained(Block(self.optimizer, self.rows), positions)
+
+    def current(self, tensors: TensorList) -> TensorList:
+        """Return a list of this step after the optimizer's update, which may have assigned to `data`."""
+        return tensors if self.is_plain else tensors.current()
 
     def __len__(self) -> int:
         return len(self.ids)
@@ -67,20 +85,25 @@ class Trained:
         return tuple((numels * (1 + self.parameters.forms.is_complex) // self.rows).tolist())
 
     def read(self, name: str, tensors: Sequence[Tensor | None]) -> TensorList:
-        """Return tensors as a list, which is reused if they have been read under this name before."""
-        self._lists[name] = self._lists[name].current(tensors) if name in self._lists else TensorList(tensors)
-        return self._lists[name]
+        """Return tensors as a list, with the plan of the last one of this name if that still holds."""
+        listed = TensorList(tensors, self._outlines.get(name))
+        self._outlines[name] = listed.outline
+        return listed
 
     def states(self) -> list[Mapping[str, Any]]:
         """Return the optimizer's state of each parameter, which is empty before its first step."""
-        # Looking up a tensor would call its `__hash__`, which is written in Python.
-        state = self.optimizer.state
-        by_id = dict(zip(map(id, state), state.values(), strict=True))
-        return [by_id.get(key, NO_STATE) for key in self.ids]
+        if not (self.is_plain and self._states and all(self._states)):
+            # Looking up a tensor would call its `__hash__`, which is written in Python.
+            state = self.optimizer.state
+            by_id = dict(zip(map(id, state), state.values(), strict=True))
+            self._states = [by_id.get(key, NO_STATE) for key in self.ids]
+        return self._states
 
-    def read_state(self, states: Sequence[Mapping[str, Any]], name: str) -> TensorList:
-        """Return one tensor of each state, or None where it is missing."""
-        return self.read(name, [state.get(name) for state in states])
+    def read_state(self, name: str) -> TensorList:
+        """Return one tensor of each state, or None where it is missing. The update may create those."""
+        if not self.is_plain or name not in self._lists or self._lists[name].forms.missing:
+            self._lists[name] = self.read(name, [state.get(name) for state in self.states()])
+        return self._lists[name]
 
     def by_group(self, option: Callable[[Group], Any]) -> np.ndarray:
         """Return a number for each parameter, which is computed once for each group."""
@@ -91,21 +114,24 @@ class Trained:
         is_enabled = [group.get(name) for group in self.optimizer.param_groups]
         return indices_of(np.array(is_enabled, bool)[self.groups]) if any(is_enabled) else []
 
-    def by_step(self, option: Callable[[Group, float], float], steps: Sequence[float]) -> np.ndarray:
+    def by_step(self, option: Callable[[Group, float], float], steps: np.ndarray) -> np.ndarray:
         """Return a number for each parameter, which is computed once for each group and number of steps."""
         groups = self.optimizer.param_groups
-        keys = list(zip(self.groups.tolist(), steps, strict=True))
-        numbers = {(index, step): option(groups[index], step) for index, step in set(keys)}
-        return np.array([numbers[key] for key in keys], float)
+        _, firsts, inverse = np.unique(steps * len(groups) + self.groups, return_index=True, return_inverse=True)
+        return np.array([option(groups[self.groups[index]], float(steps[index])) for index in firsts], float)[inverse]
+
+    def _read_gradients(self) -> list[Tensor | None]:
+        if not (self.is_plain and self._gradients):
+            self._gradients = [parameter.grad for parameter in self.parameters.tensors]
+        return self._gradients
 
     def has_gradients(self) -> Mask:
-        """Return which parameters have a gradient."""
-        return np.array([parameter.grad is not None for parameter in self.parameters.tensors], bool)
+        """Return which parameters have a gradient. Missing ones must have been filled in."""
+        return np.array([gradient is not None for gradient in self._read_gradients()], bool)
 
     def effective_gradients(self) -> list[Tensor | None]:
         """Return dense gradients as the optimizer uses them: negated by `maximize`, and with coupled weight decay."""
-        gradients = [parameter.grad for parameter in self.parameters.tensors]
-        gradients = [g.to_dense() if g is not None and g.is_sparse else g for g in gradients]
+        gradients = [g.to_dense() if g is not None and g.is_sparse else g for g in self._read_gradients()]
         for index, group in enumerate(self.optimizer.param_groups):
             decay = optimizer_kinds.coupled_decay(self.optimizer, group)
             if not (decay or group.get("maximize")):
@@ -131,7 +157,7 @@ def find_groups(positions: tuple[int, ...], group_sizes: tuple[int, ...]) -> tup
 
 
 def trained_parameters(
-    block: Block, ids: Collection[int] | None = None, lists: dict[str, TensorList] | None = None
+    block: Block, ids: Collection[int] | None = None, outlines: Outlines | None = None, is_plain: bool = False
 ) -> Trained:
     """Return the parameters with these ids, or those that are not frozen. Tied ones count once, and empty ones not."""
     every = list(chain.from_iterable([group["params"] for group in block.optimizer.param_groups]))
@@ -139,15 +165,15 @@ def trained_parameters(
         positions = [position for position, parameter in enumerate(every) if parameter.requires_grad]
     else:
         positions = [position for position, key in enumerate(map(id, every)) if key in ids]
-    trained = Trained(block, positions, lists)
-    addresses: list[int | None] = list(trained.parameters.addresses.tolist())
+    trained = Trained(block, positions, outlines, is_plain)
+    addresses: list[int | None] = list(trained.parameters.outline.pointers)
     for index in trained.parameters.forms.empty:
         # An empty shard has no address, but counts if other ranks hold values of its parameter.
         is_shard = whole_of(trained.parameters.tensors[index]).numel() > 0
         addresses[index] = trained.ids[index] if is_shard else None
     first = dict(zip(reversed(addresses), reversed(positions), strict=True))
     first.pop(None, None)
-    return trained if len(first) == len(positions) else Trained(block, sorted(first.values()), lists)
+    return trained if len(first) == len(positions) else Trained(block, sorted(first.values()), is_plain=is_plain)
 
 
 def whole_of(parameter: Tensor) -> Tensor:

@@ -10,7 +10,6 @@ import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import compress
-from operator import is_
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,6 +23,7 @@ __all__ = [
     "Column",
     "Forms",
     "Mask",
+    "Outline",
     "TensorList",
     "are_matrices",
     "elementwise",
@@ -107,6 +107,15 @@ class Forms:
 forms_of = lru_cache(maxsize=CACHE_SIZE)(Forms)
 
 
+class Outline(NamedTuple):
+    """What a later list of the same tensors need not read again. It keeps none of them alive."""
+
+    ids: list[int]
+    pointers: list[int]
+    forms: Forms
+    column: Column
+
+
 class TensorList:
     """Strided tensors with their addresses and forms at the time of the call.
 
@@ -114,30 +123,34 @@ class TensorList:
 
     Args:
         tensors: The tensors. None stands for a missing tensor, whose address is zero.
+        earlier: The outline of an earlier list. It is reused if the same objects still have the same addresses.
 
     Example:
         >>> TensorList([torch.zeros(2, 3), None, torch.zeros(4, dtype=torch.complex64)]).forms.lengths.tolist()
         [6, 0, 8]
     """
 
-    def __init__(self, tensors: Iterable[Tensor | None]) -> None:
+    def __init__(self, tensors: Iterable[Tensor | None], earlier: Outline | None = None) -> None:
         self.tensors: list[Any] = list(tensors)
         self._filled = [ABSENT if tensor is None else tensor for tensor in self.tensors]
-        self._addresses = list(map(Tensor.data_ptr, self._filled))
-        self.addresses = np.array(self._addresses, np.int64)
-        self.forms = forms_of(
-            tuple([tensor.dtype for tensor in self._filled]),
-            tuple([tensor.device for tensor in self._filled]),
-            tuple([tensor.shape for tensor in self._filled]),
-            tuple(map(Tensor.stride, self._filled)),
-        )
-        self.column = Column(self.addresses, self.forms.row_bytes)
+        ids = list(map(id, self.tensors))
+        pointers = list(map(Tensor.data_ptr, self._filled))
+        if earlier is None or earlier.pointers != pointers or earlier.ids != ids:
+            forms = forms_of(
+                tuple([tensor.dtype for tensor in self._filled]),
+                tuple([tensor.device for tensor in self._filled]),
+                tuple([tensor.shape for tensor in self._filled]),
+                tuple(map(Tensor.stride, self._filled)),
+            )
+            earlier = Outline(ids, pointers, forms, Column(np.array(pointers, np.int64), forms.row_bytes))
+        self.outline = earlier
+        self.forms = earlier.forms
+        self.column = earlier.column
+        self.addresses: Any = earlier.column.addresses
 
-    def current(self, tensors: Sequence[Tensor | None] | None = None) -> TensorList:
-        """Return an up-to-date list of the same tensors, or of `tensors`. If nothing has changed, it is this list."""
-        if tensors is not None and not (len(tensors) == len(self.tensors) and all(map(is_, tensors, self.tensors))):
-            return TensorList(tensors)
-        return self if list(map(Tensor.data_ptr, self._filled)) == self._addresses else TensorList(self.tensors)
+    def current(self) -> TensorList:
+        """Return an up-to-date list of the same tensors. If nothing has changed, it is this list."""
+        return self if list(map(Tensor.data_ptr, self._filled)) == self.outline.pointers else TensorList(self.tensors)
 
     def select(self, where: Mask) -> list[Tensor]:
         """Return the tensors that a mask selects."""

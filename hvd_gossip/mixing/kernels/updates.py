@@ -30,6 +30,11 @@ class Corrections(NamedTuple):
     squares: TensorList
     factors: np.ndarray
 
+    def current(self) -> Corrections:
+        """Return the same corrections, after other code has run that may have moved the tensors."""
+        parameters, before, momenta, squares, factors = self
+        return Corrections(parameters.current(), before, momenta.current(), squares.current(), factors)
+
 
 def subtract(first: Tensor, second: Tensor, out: Tensor | None = None) -> Tensor:
     """Return `first - second`, with zeros where both have the same infinite value."""
@@ -82,7 +87,7 @@ def scale_updates(parameters: TensorList, copies: TensorList, gains: np.ndarray,
 def correct_momenta(corrections: Corrections) -> None:
     """Apply corrections. Their copies hold undefined values afterwards."""
     parameters, copies, momenta, second_moments, factors = corrections
-    lists = [momenta.current(), copies, parameters.current(), second_moments.current()]
+    lists = [momenta, copies, parameters, second_moments]
     for index in run_elementwise("correct_momenta", lists, factors, factors != 0):
         momentum, before, parameter, squares = (tensors.tensors[index] for tensors in lists)
         change = subtract(before, parameter, out=before)

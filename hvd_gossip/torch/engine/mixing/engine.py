@@ -23,8 +23,9 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.allreduce import Allreduce
 from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer, uses_graph
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.loop import Block
-from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.algorithms.kept_weights import KeptWeights, has_custom_step
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner
@@ -53,7 +54,7 @@ from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 from hvd_gossip.torch.engine.mixing.state import RankState
 from hvd_gossip.torch.engine.non_finite import ScalerState, unscale
 from hvd_gossip.utils.profiling import profile_range
-from hvd_gossip.utils.torch_internals import call_after_backward
+from hvd_gossip.utils.torch_internals import call_after_backward, step_hooks
 
 __all__ = ["MixingEngine"]
 
@@ -213,10 +214,15 @@ class MixingEngine(Runner, Engine):
                     result = self._update(update, closure)
                 else:
                     self._skip_update()
-                self._buffers.gather_update()
+                if not is_plain:
+                    self._buffers.gather_update()
 
         self._callbacks = []
         with self.flat as x:
+            is_plain = closure is None and self._keeps_tensors
+            self._correction.is_immediate = is_plain and self.pending.guard is None
+            if self.gain_loop:
+                self.gain_loop.is_plain = is_plain
             self._follow_writes(x)
             self.finish_step(update_buffers)
             runner.step_count = self.step_count
@@ -227,6 +233,13 @@ class MixingEngine(Runner, Engine):
         averaged_steps = self.algorithm.averaged_steps(self.step_count, self._state.value)
         self._parameters.trained.end_step(self.step_count, averaged_steps)
         return result
+
+    @property
+    def _keeps_tensors(self) -> bool:
+        """Whether a step is known to leave the gathered parameters and the optimizer's state at their addresses."""
+        optimizer = self._runner.user_optimizer
+        runs_script = has_custom_step(optimizer) or step_hooks(optimizer) or getattr(optimizer, "patched_step", None)
+        return type(self.algorithm) is DPSGD and not runs_script and not self.flat.has_outside
 
     def _update(self, update: Update, closure: Closure | None) -> Any:
         """Return the result of the wrapped optimizer's step."""

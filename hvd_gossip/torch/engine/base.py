@@ -57,6 +57,7 @@ class Owner(Protocol):
     monitor: StepMonitor
     reports_payoff: bool
     may_edit_gradients: bool
+    seed: int | None
 
     @property
     def algorithm(self) -> Algorithm: ...

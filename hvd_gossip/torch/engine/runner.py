@@ -82,6 +82,7 @@ class OptimizerRunner:
         may_edit_gradients: whether allreduce has to check that gradients have not changed since the backward pass.
         reports_payoff: whether the ranks measure what 4 bits gain. It is the same on all of them.
         awaits_first_step: whether the ranks have yet to agree on their step count.
+        seed: the seed of a custom algorithm's random numbers. None leaves the global generators to the script.
 
     Raises:
         ValueError: on every rank, when the parameters differ between ranks in shape, dtype or order.
@@ -94,6 +95,7 @@ class OptimizerRunner:
     may_edit_gradients = True
     reports_payoff = True
     is_idle = False
+    seed: int | None = None
 
     def __init__(
         self,

@@ -40,6 +40,7 @@ from hvd_gossip.mean_gradients.reducer import Receiver
 from hvd_gossip.mean_gradients.votes import Call
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
 from hvd_gossip.torch.engine.gradient_probe import Clip
@@ -171,6 +172,7 @@ class MixingEngine(Runner, Engine):
     def begin_step(self) -> None:
         self.step_count = self._runner.step_count
         self.epoch = self._runner.epoch
+        self.seed = self._runner.seed
         if uses_graph(self.requested_algorithm):
             number = self.algorithm.round_of(self.step_count)
             self.epoch = self._epochs.choose(self.mixer.schedule, number, self._guard, self.pending.has_started_early)
@@ -538,6 +540,15 @@ class MixingEngine(Runner, Engine):
 
     def _gaps(self) -> list[Tensor]:
         return self.flat.layout.gaps
+
+    @property
+    def _layout(self) -> Layout:
+        return self.flat.layout
+
+    @property
+    def _replicas(self) -> int:
+        ranks = self._world
+        return ranks.recovery.numbers[ranks.rank] if ranks.recovery else ranks.rank
 
     def learning_rates(self) -> LearningRates:
         return self._buffers.learning_rates()

@@ -9,14 +9,17 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requirements, check_schedule
+from hvd_gossip.algorithms.step_context import StepContext
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.dtypes import accumulation_dtype
@@ -54,6 +57,7 @@ class LocalOptimizer:
         correction: feeds averages back into the momentum, or None unless the algorithm has `corrects_momentum`.
         period: the number of updates from one call of `step` to the next, which `periodic_gossip` raises.
         add_shards: sums a tensor in place over the ranks among which this replica is sharded.
+        context: serves `replica_index`, `draw`, `unflatten` and `record`. Built-in algorithms get None.
     """
 
     update: Callable[[], None]
@@ -69,6 +73,7 @@ class LocalOptimizer:
     period: int = 1
     gradients: Callable[[], Buffers] = tuple
     add_shards: Callable[[Tensor], None] = lambda values: None
+    context: StepContext | None = None
 
     def dot(self, first: Buffers, second: Buffers) -> Tensor:
         """Return the dot product of each replica's vectors, over all buffers and shards.
@@ -92,6 +97,54 @@ class LocalOptimizer:
     def norm(self, buffers: Buffers) -> Tensor:
         """Return the Euclidean norm of each replica's vector, in the shape of `dot`."""
         return self.dot(buffers, buffers).sqrt()
+
+    @property
+    def replica_index(self) -> Tensor:
+        """The index of each replica, in the shape of `dot`. It stays the same when other replicas fail."""
+        return self._context.replica_index()
+
+    def draw(
+        self,
+        function: Callable[..., Tensor],
+        *args: Any,
+        shared: bool = False,
+        device: torch.device | str | None = None,
+        **kwargs: Any,
+    ) -> Tensor:
+        """Return `function(*args, generator=generator, **kwargs)` for each replica, as rows in the simulator.
+
+        The numbers depend only on the seed, the step, the replica and the earlier draws of this call. So they are the
+        same on ranks, in the simulator and after resuming, and on all shards of a replica. The seed is that of the
+        run or of the `Simulator`. A script sets `optimizer.gossip.seed`, which counts as 0 by default.
+
+        Args:
+            function: a function such as `torch.randn` or `torch.randperm`.
+            args: its arguments for a single replica.
+            shared: whether to draw once, from a generator that all replicas share. The result has no rows then.
+            device: where to draw. By default, numbers are drawn on the CPU and copied to the first buffer's device.
+                Drawing on a GPU is faster, but gives other numbers.
+            kwargs: further arguments of the function.
+        """
+        return self._context.draw(partial(function, *args, **kwargs), shared, device)
+
+    def unflatten(self, buffers: Buffers) -> list[Tensor]:
+        """Return views of buffers like x, one of shape `[…, *shape]` for each parameter, or for its local shard."""
+        return self._context.unflatten(buffers)
+
+    def record(self, name: str, value: Tensor | float) -> None:
+        """Record a quantity. Its mean over an epoch's steps and scored replicas becomes the entry "method/<name>".
+
+        Args:
+            name: what records, TensorBoard and reports call the quantity.
+            value: a number, or a tensor whose mean counts. In the simulator, give each replica a row.
+        """
+        self._context.record(name, value)
+
+    @property
+    def _context(self) -> StepContext:
+        if self.context is None:
+            raise ValueError("This LocalOptimizer knows no replicas. Use the one that `step` is given.")
+        return self.context
 
 
 class Algorithm(ABC):

@@ -17,13 +17,16 @@ from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import Method, stored_name
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.optimizer_state import StateTensors
+from hvd_gossip.algorithms.quantities import Quantities
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
-from hvd_gossip.algorithms.step_checks import take_step, transform_gradient
+from hvd_gossip.algorithms.step_checks import seeding, take_step, transform_gradient
+from hvd_gossip.algorithms.step_context import Phase, StepContext
 from hvd_gossip.algorithms.trial import check_resumption
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = ["ConstantFeedback", "Runner", "prepare_schedule"]
@@ -57,6 +60,8 @@ class Runner(ABC):
         epoch: the epoch that the user has set, for graphs that change with it.
         observers: functions that are called in each step, between the local update and the average that follows.
         gain_loop: measures the replicas and applies the gain, or is None if the method needs neither.
+        seed: the seed of a user's algorithm, as in `StepContext`.
+        quantities: what such an algorithm has recorded.
     """
 
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
@@ -69,6 +74,8 @@ class Runner(ABC):
         self.epoch = 0
         self.observers: list[Callable[[], None]] = []
         self.gain_loop: Feedback | None = None
+        self.seed: int | None = None
+        self.quantities = Quantities()
         self._state = AlgorithmState()
         self._correction = MomentumCorrection()
         self._past_traffic = Traffic()
@@ -79,9 +86,15 @@ class Runner(ABC):
     def buffers(self) -> Buffers:
         """The parameters x."""
 
+    @property
     @abstractmethod
-    def _gaps(self) -> list[Tensor]:
-        """Return the positions in each buffer that belong to no parameter."""
+    def _layout(self) -> Layout:
+        """Where the parameters lie in the buffers."""
+
+    @property
+    @abstractmethod
+    def _replicas(self) -> int | tuple[int, ...]:
+        """The index that the replica, or each row, had before any has failed."""
 
     @abstractmethod
     def learning_rates(self) -> LearningRates:
@@ -123,15 +136,28 @@ class Runner(ABC):
     def begin_step(self) -> None:
         """Create or restore the algorithm's state if there is none, and select the graph of this step."""
         if not self._state.is_created:
-            self._state.create(self.algorithm, self.buffers)
+            # A resumed run has to get the same random constants.
+            with seeding(self.step_context(Phase.INIT, step=0)):
+                self._state.create(self.algorithm, self.buffers)
         if not isinstance(self.algorithm, MeanGradients):
             self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
+
+    def step_context(self, phase: Phase, step: int, replica: int | None = None) -> StepContext | None:
+        """Return the context of a call of a user's algorithm, for one replica or for all of this process.
+
+        :meta private:
+        """
+        if is_built_in(self.algorithm):
+            return None
+        replicas = self._replicas if replica is None else replica
+        return StepContext(self._layout, replicas, self.seed, step, phase, self.quantities)
 
     def transform_gradient(self, g: Buffers) -> None:
         """Replace g by the direction that the local optimizer should use."""
         self._flat_gradients = g
         local = LocalOptimizer(lambda: None, self.step_count, self.learning_rates, self.state_tensors)
-        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards)
+        context = self.step_context(Phase.GRADIENT, self.step_count)
+        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards, context=context)
         state = self._state
         state.value = transform_gradient(self.algorithm, self.buffers, g, local, self.algorithm_mixer, state.value)
 
@@ -141,14 +167,19 @@ class Runner(ABC):
         if self.algorithm.corrects_momentum:
             self._correction.set_round(self._schedule(), self.algorithm.round_of(self.step_count), self.epoch)
             correction = self._correction
-        local = self._local_optimizer(partial(self._update_and_observe, update))
-        local = replace(local, gradients=self._find_gradients, add_shards=self._add_shards, correction=correction)
+        local = replace(
+            self._local_optimizer(partial(self._update_and_observe, update)),
+            gradients=self._find_gradients,
+            add_shards=self._add_shards,
+            correction=correction,
+            context=self.step_context(Phase.STEP, self.step_count),
+        )
         if self.gain_loop:
             self.gain_loop.begin_step(local.blocks, self._mixer_of_squares)
         self._state.value = take_step(self.algorithm, self.buffers, local, self.algorithm_mixer, self._state.value)
         if not (is_built_in(self.algorithm) or self.algorithm.capabilities.overlaps_forward):
             # Noise or a compressor can fill the gaps. Checkpoints lack them, but norms and scales would count them.
-            for buffer, gaps in zip(self.buffers, self._gaps(), strict=True):
+            for buffer, gaps in zip(self.buffers, self._layout.gaps, strict=True):
                 buffer.index_fill_(-1, gaps, 0)
         self._flat_gradients = ()
         self.step_count += 1

@@ -6,16 +6,17 @@ The package's own algorithms are called directly.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State, is_built_in
+from hvd_gossip.algorithms.step_context import StepContext
 from hvd_gossip.mixing.base import Buffers, Mixer
 
-__all__ = ["take_step", "transform_gradient"]
+__all__ = ["seeding", "take_step", "transform_gradient"]
 
 
 def transform_gradient(
@@ -28,7 +29,7 @@ def transform_gradient(
     """
     if is_built_in(algorithm):
         return algorithm.transform_gradient(x, g, local, mixer, state)
-    with keeping_buffers(algorithm, "x", x), keeping_buffers(algorithm, "g", g):
+    with seeding(local.context), keeping_buffers(algorithm, "x", x), keeping_buffers(algorithm, "g", g):
         new_state = algorithm.transform_gradient(x, g, local, mixer, state)
     # The method changes the state's tensors in place, so it is easy to forget to return it.
     return state if new_state is None else new_state
@@ -52,7 +53,7 @@ def take_step(algorithm: Algorithm, x: Buffers, local: LocalOptimizer, mixer: Mi
         has_updated = True
         local.update()
 
-    with keeping_buffers(algorithm, "x", x):
+    with seeding(local.context), keeping_buffers(algorithm, "x", x):
         new_state = algorithm.step(x, replace(local, update=update), mixer, state)
     if not has_updated:
         raise ValueError(f"{subject} did not call local.update(). Call it exactly once.")
@@ -61,6 +62,11 @@ def take_step(algorithm: Algorithm, x: Buffers, local: LocalOptimizer, mixer: Mi
     if shares_memory(new_state, x):
         raise ValueError(f"{subject} returned a state that shares memory with x, and changes with it. Use clone().")
     return new_state
+
+
+def seeding(context: StepContext | None) -> AbstractContextManager[None]:
+    """Return the context in which an algorithm's draws from the global generators resume exactly."""
+    return context.seeding_global_generators() if context else nullcontext()
 
 
 @contextmanager

@@ -18,9 +18,11 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.algorithms.step_checks import take_step, transform_gradient
+from hvd_gossip.algorithms.step_context import Phase, StepContext
 from hvd_gossip.compression import Compressor
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.utils.seeding import seeded
 
@@ -29,12 +31,16 @@ __all__ = ["check_resumption", "take_trial_step"]
 RATE = 0.1
 REPLICAS = 4
 LENGTH = 64
+SHAPES = ((6, 8), (16,))
+"""The parameters, which fill a buffer of this length."""
 STEPS = 12
 RESUMED_STEP = 7
 """A prime, so that a counter with a short period is not at its start."""
 
 
-def take_trial_step(algorithm: Algorithm, x: Buffers, g: Buffers, mixer: Mixer, state: State, step: int) -> State:
+def take_trial_step(
+    algorithm: Algorithm, x: Buffers, g: Buffers, mixer: Mixer, state: State, context: StepContext
+) -> State:
     """Take a step with plain SGD as the local optimizer, and return the new state."""
 
     def update() -> None:
@@ -42,12 +48,13 @@ def take_trial_step(algorithm: Algorithm, x: Buffers, g: Buffers, mixer: Mixer, 
 
     local = LocalOptimizer(
         update=update,
-        step_index=step,
+        step_index=context.step,
         learning_rates=lambda: [RATE] * len(x),
         correction=MomentumCorrection(),
         gradients=lambda: list(g),
+        context=context,
     )
-    mixer.set_round(algorithm.round_of(step), 0)
+    mixer.set_round(algorithm.round_of(context.step), 0)
     state = transform_gradient(algorithm, x, g, local, mixer, state)
     return take_step(algorithm, x, local, mixer, state)
 
@@ -87,12 +94,14 @@ def run_trial(original: Algorithm, resumes: bool = False) -> Tensor:
     with seeded(0), torch.device("cpu"):
         x = [torch.randn(REPLICAS, LENGTH, device="cpu")]
         gradients = torch.randn(STEPS, REPLICAS, LENGTH, device="cpu")
+        layout = Layout([torch.empty(shape) for shape in SHAPES])
         mixer = MatrixMixer(schedule("ring", REPLICAS))
         algorithm, state = start_copy(original, x)
         for step, gradient in enumerate(gradients):
             if resumes and step == RESUMED_STEP:
                 algorithm, _ = start_copy(original, x)
-            state = take_trial_step(algorithm, x, [gradient], mixer, state, step)
+            context = StepContext(layout, tuple(range(REPLICAS)), None, step, Phase.STEP)
+            state = take_trial_step(algorithm, x, [gradient], mixer, state, context)
     return x[0]
 
 

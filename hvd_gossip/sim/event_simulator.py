@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,7 +14,9 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import LocalOptimizer
 from hvd_gossip.algorithms.adpsgd import ADPSGD, decayed_for
-from hvd_gossip.algorithms.step_checks import take_step
+from hvd_gossip.algorithms.state import AlgorithmState
+from hvd_gossip.algorithms.step_checks import seeding, take_step, transform_gradient
+from hvd_gossip.algorithms.step_context import Phase
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.partners import MAX_ROUNDS_LATE, Partners, rounds_of_step
 from hvd_gossip.graphs.analysis.machine import Machine
@@ -119,6 +122,7 @@ class EventSimulator:
         )
         self._partners = [Partners(sim.mixer.schedule, rank, seed) for rank in range(n)]
         self._mixer = NewestMixer(sim.mixer)
+        self._states = [AlgorithmState() for _ in range(n)]
         sim.gradients.stack = self._pulled = sim.stack.pulled()
         self._batches: dict[int, Batch] = {}  # of gradients that are not computed yet
         self._losses = buffers[0].new_zeros(n, dtype=buffers[0].dtype.to_real())
@@ -198,12 +202,11 @@ class EventSimulator:
             with_script_autocast(self._compute_gradients)()
         self.sim.clip_gradients(slice(rank, rank + 1))
         self.momentum.flow(rank)
-        x, step = [buffer[rank] for buffer in self.sim.stack.buffers], int(self.steps[rank])
+        step = int(self.steps[rank])
         staleness = int(self.steps.sum()) - self._steps_read[rank]
         elapsed = (staleness + 1) / self.sim.n if self.method.has_global_momentum else 1.0
         with decayed_for(self.sim.optimizer, elapsed):
-            local = LocalOptimizer(partial(self.sim.optimizers.update_block, rank, self.sim.gain_loop), step)
-            take_step(self.sim.algorithm, x, local, self._mixer, None)
+            self._run_algorithm(rank, step)
         self.pace.count_step(rank, staleness)
         self.steps[rank] += 1
         if self.sim.gain_loop and self.steps.sum() % self.sim.n == 0:
@@ -216,6 +219,24 @@ class EventSimulator:
         self.exchanges.advance(rank)
         return loss
 
+    def _run_algorithm(self, rank: int, step: int) -> None:
+        """Take a step of one replica, which has its own state of the algorithm, as a rank does."""
+        sim = self.sim
+        algorithm = sim.algorithm
+        x = [buffer[rank] for buffer in sim.stack.buffers]
+        state = self._states[rank]
+        if not state.is_created:
+            with seeding(sim.step_context(Phase.INIT, 0, rank)):
+                state.create(algorithm, x)
+        update = partial(sim.optimizers.update_block, rank, sim.gain_loop)
+        local = LocalOptimizer(update, step, sim.learning_rates, context=sim.step_context(Phase.STEP, step, rank))
+        if algorithm.needs_gradient:
+            g = [values[rank] for values in sim.gradients.values]
+            local = replace(local, gradients=lambda: list(g))
+            before = replace(local, update=lambda: None, context=sim.step_context(Phase.GRADIENT, step, rank))
+            state.value = transform_gradient(algorithm, x, g, before, self._mixer, state.value)
+        state.value = take_step(algorithm, x, local, self._mixer, state.value)
+
     def _choose(self, rank: int, round: int, epoch: int) -> int | None:
         """Return the partner of a replica in a round, or None."""
         is_free = self.exchanges.is_free if self._pairing.prefers_free else None
@@ -224,6 +245,7 @@ class EventSimulator:
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the simulation. Call this method between calls to `run`."""
         gradients = self.sim.gradients
+        states = [state.pack() for state in self._states]
         return {
             "simulator": self.sim.state_dict(),
             "queue": self.queue.state_dict(),
@@ -234,6 +256,7 @@ class EventSimulator:
             "replicas": [self.steps.tolist(), self._is_training.tolist(), self._steps_read],
             "ready": self._ready,
             "has_begun": self._has_begun,
+            **({"algorithm": states} if any(state is not None for state in states) else {}),
         }
 
     @torch.no_grad()
@@ -243,6 +266,8 @@ class EventSimulator:
             part.load_state_dict(state[name])
         self.momentum.load_state_dict(state["momentum"])
         self.exchanges.load_state_dict(state["exchanges"])
+        for own, packed in zip(self._states, state.get("algorithm", [None] * self.sim.n), strict=True):
+            own.reset(packed)
         saved, gradients = state["gradients"], self.sim.gradients
         for value, other in zip(gradients.values, saved["values"], strict=True):
             value.copy_(other)

@@ -15,8 +15,10 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.step_context import Phase, StepContext
 from hvd_gossip.algorithms.trial import take_trial_step
 from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer
+from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.utils.seeding import seeded
 
 __all__ = ["check_independence"]
@@ -91,13 +93,14 @@ class RepeatingMixer(DelegatingMixer):
 
 
 @torch.no_grad()
-def check_independence(algorithm: Algorithm, mixer: Mixer, like: Buffers) -> None:
+def check_independence(algorithm: Algorithm, mixer: Mixer, like: Buffers, layout: Layout) -> None:
     """Check that replicas affect each other only through the mixer.
 
     Args:
         algorithm: The algorithm, which is not changed.
         mixer: A mixer for this check alone.
         like: The simulation's parameters, whose shapes are used.
+        layout: Where the parameters lie in these buffers.
 
     Raises:
         ValueError: A replica's result depends on other rows.
@@ -109,7 +112,7 @@ def check_independence(algorithm: Algorithm, mixer: Mixer, like: Buffers) -> Non
     for scale in SCALES:
         # Both trials start from the same state of the generators, and leave it as it is.
         with torch.random.fork_rng(devices), seeded(0):
-            take_steps(copy.deepcopy(algorithm), repeating, partial(draw, like, scale), steps)
+            take_steps(copy.deepcopy(algorithm), repeating, partial(draw, like, scale), layout, steps)
         repeating.rewind()
     if not repeating.is_independent:
         raise ValueError(
@@ -127,10 +130,14 @@ def draw(like: Buffers, scale: float) -> list[Tensor]:
     return buffers
 
 
-def take_steps(algorithm: Algorithm, mixer: RepeatingMixer, draw: Callable[[], Buffers], steps: int) -> None:
+def take_steps(
+    algorithm: Algorithm, mixer: RepeatingMixer, draw: Callable[[], Buffers], layout: Layout, steps: int
+) -> None:
     """Take steps of SGD with random gradients."""
     x = draw()
     state = algorithm.init(x)
+    replicas = tuple(range(mixer.size))
     for step in range(steps):
-        state = take_trial_step(algorithm, x, draw(), mixer, state, step)
+        context = StepContext(layout, replicas, None, step, Phase.STEP)
+        state = take_trial_step(algorithm, x, draw(), mixer, state, context)
         mixer.compare(x)

@@ -33,24 +33,25 @@ class RandomStreams:
         device: where the model lives; on a GPU its generator is kept too.
 
     Attributes:
+        numbers: the index that each replica had before any has failed.
         steps: the number of steps that all replicas, or each of them, have taken.
     """
 
     def __init__(self, n: int, seed: int, device: torch.device) -> None:
         self._device, self._seed = device, seed
-        self._numbers = list(range(n))
+        self.numbers = list(range(n))
         self.states: dict[int, list[Tensor]] = {}
         self.steps: int | np.ndarray = 0
 
     def keep(self, rows: Sequence[int]) -> None:
         """Go on with the streams of some of the replicas."""
-        self._numbers = [self._numbers[row] for row in rows]
+        self.numbers = [self.numbers[row] for row in rows]
 
     @contextmanager
     def use(self, index: int) -> Iterator[None]:
         """Draw one replica's random numbers inside; the caller's own stream continues afterwards where it was."""
         step = self.steps if isinstance(self.steps, int) else int(self.steps[index])
-        index = self._numbers[index]
+        index = self.numbers[index]
         caller = self._state()
         try:
             if index in self.states:
@@ -66,7 +67,7 @@ class RandomStreams:
     @contextmanager
     def generators(self, indices: Sequence[int]) -> Iterator[list[torch.Generator]]:
         """Yield a CPU generator for each of these replicas. Their streams advance unless an error occurs inside."""
-        numbers = [self._numbers[index] for index in indices]
+        numbers = [self.numbers[index] for index in indices]
         generators = [self._generator(number) for number in numbers]
         yield generators
         for number, generator in zip(numbers, generators, strict=True):

@@ -32,6 +32,7 @@ from hvd_gossip.migrations.states import stack_optimizer_states, upgrade_counter
 from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer, assign
 from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, compression_dtype
+from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.gossip import SimulatedGossip
@@ -76,7 +77,7 @@ class Simulator(Runner):
             anything but dropout masks on a CPU are then computed one by one. "different" draws other numbers, but works
             with any `chunk`.
         uneven: whether a replica may have no batch in some steps.
-        seed: the seed of the replicas' random number generators.
+        seed: the seed of the replicas' random number generators, and of a custom algorithm's.
         clip_norm: the largest L2 norm of a gradient, or None. It acts as `clip_grad_norm_` does on ranks.
 
     Attributes:
@@ -130,6 +131,7 @@ class Simulator(Runner):
         self.stack = Stack(model, n)
         self._graph_progress = GraphProgress(graph, warns=n > 1, how="set simulator.epoch")
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
+        self.seed = seed
         self._graph_progress.has_own_epochs = False
         # A clock may wrap the mixer later.
         self._own_mixer: Any = self.mixer
@@ -152,7 +154,7 @@ class Simulator(Runner):
             with warnings.catch_warnings(action="ignore"):
                 # The first mixer has warned about the graph.
                 trial_mixer = build_mixer(method, graph, compression, equal_groups(n, group_size))
-            check_independence(method, trial_mixer, self.buffers)
+            check_independence(method, trial_mixer, self.buffers, self.stack.layout)
         self._has_stepped = False
         self._gossip: SimulatedGossip | None = None
         self._open_method()
@@ -223,8 +225,13 @@ class Simulator(Runner):
     def buffers(self) -> Buffers:
         return self.stack.buffers
 
-    def _gaps(self) -> list[Tensor]:
-        return self.stack.layout.gaps
+    @property
+    def _layout(self) -> Layout:
+        return self.stack.layout
+
+    @property
+    def _replicas(self) -> tuple[int, ...]:
+        return tuple(self.gradients.streams.numbers)
 
     def learning_rates(self) -> LearningRates:
         return self.optimizers.learning_rates()

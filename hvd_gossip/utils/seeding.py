@@ -26,6 +26,8 @@ class Purpose(IntEnum):
     AUGMENTATION = -2
     CALIBRATION = -3
     TEST = -4
+    ALGORITHM = -5
+    DRAW = -6
 
 
 class Seeds(NamedTuple):

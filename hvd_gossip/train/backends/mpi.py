@@ -114,6 +114,7 @@ class MPIBackend(Backend):
             self.device_text += f"; allreduce by {self.allreduce_backend}"
         elif ranks.size > 1:
             self.device_text += f"; transport {self.optimizer.gossip.transport_details}"
+        self.optimizer.gossip.seed = config.seed
         # The trainer itself names the method, and tells of a run that diverges or whose graph never changes.
         self.optimizer.gossip.methods.prints_name = False
         self.optimizer.gossip.reports_payoff = False

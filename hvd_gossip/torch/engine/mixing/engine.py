@@ -538,9 +538,6 @@ class MixingEngine(Runner, Engine):
     def buffers(self) -> Buffers:
         return self._buffers.flat.buffers
 
-    def _gaps(self) -> list[Tensor]:
-        return self.flat.layout.gaps
-
     @property
     def _layout(self) -> Layout:
         return self.flat.layout

@@ -8,6 +8,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
@@ -221,7 +222,7 @@ def make(
         text: the spec string, for error messages.
         factory: the function to call.
         name: the name in the spec string.
-        options: keyword arguments from the spec string.
+        options: keyword arguments from the spec string. "inf" becomes a float, unless its option takes text.
         also: options that the caller handles itself; error messages list them with those of the factory.
         fixed: further keyword arguments, which the spec string may not give.
 
@@ -249,13 +250,33 @@ def make(
     for option, parameter in parameters.items():
         if parameter.default is parameter.empty and option not in options:
             raise ValueError(f"{what} {name!r} needs the option {option}: give {name}:{option}=…")
+    values = {option: _as_number(value, parameters[option]) for option, value in options.items()}
     try:
-        return factory(**fixed, **options)
+        built = factory(**fixed, **values)
     except (TypeError, ValueError) as error:
         # Most factories begin their message with their own name; it should not stand there twice.
         message = str(error)
         prefix = "" if message.startswith((f"{what} '{name}", f'{what} "{name}')) else f"{what} {text!r}: "
         raise ValueError(prefix + message) from error
+    for option, value in values.items():
+        # This comes last, since a factory that checks its options can also name their range.
+        if isinstance(parameters[option].default, float) and str(value).lower().lstrip("+-") == "nan":
+            raise ValueError(f"{what} {text!r}: got {option} = {value!r}, expected a number")
+    return built
+
+
+def _as_number(value: Option, parameter: inspect.Parameter) -> Option:
+    """Return text such as "inf" as a float, unless the option is known to take text."""
+    if not isinstance(value, str) or parameter.name == PATH:
+        return value
+    annotation = str(parameter.annotation)
+    takes_text = isinstance(parameter.default, str) or re.search(r"\bstr\b", annotation)
+    if takes_text and not re.search(r"\bfloat\b", annotation):
+        return value
+    with suppress(ValueError):
+        if math.isinf(float(value)):
+            return float(value)
+    return value
 
 
 def split_names(names: str | Sequence[str] | None) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from typing import Any
@@ -144,3 +145,13 @@ def test_build_hands_options_to_the_factory(text: str, made: tuple) -> None:
 def test_build_tells_what_does_not_fit(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=re.escape(message)):
         build("graph", text, TABLE, n=6)
+
+
+def test_infinity_is_a_number_unless_the_option_takes_text() -> None:
+    def factory(plain, typed: str, tau=0.1, limit=None, either: float | str = "auto", mode="a", path=None):
+        return plain, typed, tau, limit, either, mode, path
+
+    found = build("method", "f:plain=inf,typed=inf,tau=-inf,limit=1e999,either=Inf,mode=inf,path=inf", {"f": factory})
+    assert found == (math.inf, "inf", -math.inf, math.inf, math.inf, "inf", "inf")
+    with pytest.raises(ValueError, match="got tau = 'nan', expected a number"):
+        build("method", "f:plain=1,typed=a,tau=nan", {"f": factory})

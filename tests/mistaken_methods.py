@@ -7,6 +7,7 @@ import random
 import torch
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.adpsgd import ADPSGD
 from hvd_gossip.compression import Compressor
 
 
@@ -63,6 +64,66 @@ class Counting(Plain):
         self.count += 1
         if self.count % 3 == 0:
             mixer.mix(x)
+
+
+class CountingAsynchronously(ADPSGD):
+    count = 0
+
+    def step(self, x, local, mixer, state):
+        self.count += 1
+        with mixer.newest(x):
+            local.update()
+            x[0].mul_(1 - 0.01 / self.count)
+
+
+class OwnGenerator(Plain):
+    def __init__(self):
+        self.generator = torch.Generator()
+
+    def step(self, x, local, mixer, state):
+        super().step(x, local, mixer, state)
+        x[0].add_(torch.rand(1, generator=self.generator))
+
+
+class Cloning(Algorithm):
+    def __init__(self, period=1):
+        self.period = period
+
+    def step(self, x, local, mixer, state):
+        local.update()
+        x = [buffer.clone() for buffer in x]
+        if (local.step_index + 1) % self.period == 0:
+            mixer.mix(x)
+        x[0].mul_(0.9)
+
+
+class UsingCopies(Algorithm):
+    """Averages copies, and uses them in ways that a short trial could overlook."""
+
+    def __init__(self, use):
+        self.use = use
+
+    def step(self, x, local, mixer, state):
+        local.update()
+        mixed = x[0].clone()
+        mixer.mix([mixed])
+        distance = local.norm([mixed - x[0]])
+        match self.use:
+            case "weight 0":
+                x[0].lerp_(mixed, 0.0)
+            case "after a warmup" if local.step_index > 500:
+                x[0].copy_(mixed)
+            case "if near":
+                x[0].copy_(mixed.where(distance < 0.1, x[0]))
+            case "if far":
+                x[0].copy_(mixed.where(distance > 1000, x[0]))
+            case "recorded":
+                local.record("distance", distance)
+            case "on self":
+                self.distance = distance
+            case "in the state":
+                return [mixed]
+        return state
 
 
 class Caching(Algorithm):
@@ -129,6 +190,10 @@ MISTAKES = {
     "alias": (Aliasing, "shares memory with x"),
     "on self": (OnSelf, "keeps on `self`"),
     "counter": (Counting, "keeps on `self`"),
+    "asynchronous counter": (CountingAsynchronously, "keeps on `self`"),
+    "generator": (OwnGenerator, r"use local\.draw"),
+    "clones": (Cloning, "averages copies"),
+    "clones now and then": (lambda: Cloning(period=100), "averages copies"),
     "unfilled": (lambda: Compressing(Unfilled()), "`_decode` of compressor Unfilled does not fill"),
     "wrong size": (lambda: Compressing(WrongSize()), "`_nbytes` of compressor WrongSize"),
 }

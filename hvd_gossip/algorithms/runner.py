@@ -22,7 +22,7 @@ from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
 from hvd_gossip.algorithms.step_checks import seeding, take_step, transform_gradient
 from hvd_gossip.algorithms.step_context import Phase, StepContext
-from hvd_gossip.algorithms.trial import check_resumption
+from hvd_gossip.algorithms.trial import check_algorithm
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.migrations.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
@@ -67,8 +67,8 @@ class Runner(ABC):
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
         self.requested_algorithm = algorithm
         self.algorithm = algorithm if mixer.size > 1 else Solo()
-        if not (is_built_in(self.algorithm) or self.algorithm.asynchronous):
-            check_resumption(self.algorithm)
+        if not is_built_in(self.algorithm):
+            check_algorithm(self.algorithm)
         self.mixer = mixer
         self.step_count = 0
         self.epoch = 0

@@ -1,41 +1,89 @@
-"""Steps of a user's algorithm on random numbers, and the check that it would resume exactly.
+"""Steps of a user's algorithm on random numbers, and the checks that they allow.
 
-A checkpoint holds the state that `step` returns, but not the algorithm's attributes. So the check replaces the
+A checkpoint holds the state that `step` returns, but not the algorithm's attributes. So one check replaces the
 algorithm with a new copy in the middle of a small trial. Caches, constants and statistics on `self` leave the result
-as it is, unlike values that a later step depends on.
+as it is, unlike values that a later step depends on. Another check gives the algorithm wrong averages, which have to
+change something.
 """
 
 from __future__ import annotations
 
 import copy
+import math
+import random
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.momentum_correction import MomentumCorrection
+from hvd_gossip.algorithms.quantities import Quantities
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.algorithms.step_checks import take_step, transform_gradient
 from hvd_gossip.algorithms.step_context import Phase, StepContext
 from hvd_gossip.compression import Compressor
 from hvd_gossip.graphs import schedule
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Buffers, DelegatingMixer, Mixer
 from hvd_gossip.mixing.layout import Layout
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.utils.seeding import seeded
 
-__all__ = ["check_resumption", "take_trial_step"]
+__all__ = ["check_algorithm", "take_trial_step"]
 
 RATE = 0.1
 REPLICAS = 4
 LENGTH = 64
 SHAPES = ((6, 8), (16,))
 """The parameters, which fill a buffer of this length."""
-STEPS = 12
+STEPS = range(12)
 RESUMED_STEP = 7
 """A prime, so that a counter with a short period is not at its start."""
+WITH_LATE_STEPS = (*STEPS, 3_599_999, 3_600_000)
+"""The last two come after any warmup, and end or begin most periods."""
+FACTORS = (math.nan, 1e6, 1.001)
+"""Wrong averages are inputs times these. NaN survives a weight of 0, and the others lie on both sides of thresholds."""
+GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+
+
+class TrialMixer(DelegatingMixer):
+    """Mixes on a ring, also for an asynchronous algorithm.
+
+    Args:
+        factor: if given, averages in place only multiply their inputs by it.
+
+    Attributes:
+        has_averaged_model: whether it has averaged a buffer like x in place.
+    """
+
+    def __init__(self, factor: float | None = None) -> None:
+        super().__init__(MatrixMixer(schedule("ring", REPLICAS)))
+        self._factor = factor
+        self.has_averaged_model = False
+
+    def mix(self, buffers: Buffers) -> None:
+        if not self._falsify(buffers):
+            super().mix(buffers)
+
+    def allreduce_mean(self, buffers: Buffers) -> None:
+        if not self._falsify(buffers):
+            super().allreduce_mean(buffers)
+
+    def _falsify(self, buffers: Buffers) -> bool:
+        """Give the buffers a wrong average if there is a factor, and return whether there is."""
+        self.has_averaged_model |= any(buffer.shape == (REPLICAS, LENGTH) for buffer in buffers)
+        if self._factor is None:
+            return False
+        for buffer in buffers:
+            buffer.mul_(self._factor)
+        return True
+
+    def newest(self, buffers: Buffers) -> AbstractContextManager[None]:
+        """Do nothing, since no exchange runs in the background."""
+        return nullcontext()
 
 
 def take_trial_step(
@@ -59,50 +107,98 @@ def take_trial_step(
     return take_step(algorithm, x, local, mixer, state)
 
 
-def check_resumption(algorithm: Algorithm) -> None:
-    """Raise a ValueError if a trial shows that the steps of an algorithm depend on what they have left on `self`."""
-    loses_values = False
-    # An algorithm may need the real model or graph, which proves nothing. Its real errors appear in the first step.
-    with suppress(Exception), warnings.catch_warnings(action="ignore"):
-        if is_self_contained(algorithm):
-            expected = run_trial(algorithm)
-            differs = not torch.equal(run_trial(algorithm, resumes=True), expected)
-            loses_values = differs and torch.equal(run_trial(algorithm), expected)
-    if loses_values:
-        raise ValueError(
-            f"Algorithm {algorithm.name!r} would not resume exactly, because its steps depend on values that it keeps "
-            "on `self`, which checkpoints do not hold. Keep them in the state that `init` and `step` return."
-        )
+def check_algorithm(algorithm: Algorithm) -> None:
+    """Raise a ValueError if a trial shows a mistake that training would not."""
+    for check in (find_lost_values, find_lost_averages):
+        mistake = None
+        # An algorithm may need the real model or graph, which proves nothing. Its real errors appear in the first step.
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+            mistake = check(algorithm) if is_self_contained(algorithm) else None
+        if mistake:
+            raise ValueError(f"Algorithm {algorithm.name!r} {mistake}")
 
 
-def is_self_contained(value: object) -> bool:
-    """Return whether a value is cheap to copy, and refers to none of the script's objects, such as its model."""
+def find_lost_values(algorithm: Algorithm) -> str | None:
+    """Return a message if the steps of an algorithm depend on what they have left on `self`."""
+
+    def final_parameters(resumes: bool) -> Tensor:
+        return run_trial(algorithm, TrialMixer(), STEPS, resumes)[0]
+
+    expected = final_parameters(resumes=False)
+    if torch.equal(final_parameters(resumes=True), expected):
+        return None
+    if not torch.equal(final_parameters(resumes=False), expected):
+        return None
+    return (
+        "would not resume exactly, because its steps depend on values that it keeps on `self`, which checkpoints do "
+        "not hold. Keep them in the state that `init` and `step` return, and use local.draw for random numbers."
+    )
+
+
+def find_lost_averages(algorithm: Algorithm) -> str | None:
+    """Return a message if an algorithm averages a buffer like x, but nothing depends on its averages."""
+    mixer = TrialMixer(factor=1.0)
+    expected = run_trial(algorithm, mixer, WITH_LATE_STEPS)
+    if not mixer.has_averaged_model:
+        return None
+    for factor in FACTORS:
+        results = run_trial(algorithm, TrialMixer(factor), WITH_LATE_STEPS)
+        if len(results) != len(expected) or not all(map(torch.equal, results, expected)):
+            return None
+    return (
+        "averages copies and never uses the result, as after `x = [buffer.clone() for buffer in x]`. Pass x itself to "
+        "the mixer, or write the result back with `x[i].copy_(new)`."
+    )
+
+
+def leaves(value: object) -> Iterator[object]:
+    """Yield the values inside nested containers, algorithms and compressors."""
     if isinstance(value, Algorithm | Compressor):
         value = vars(value)
     if isinstance(value, dict):
         value = list(value.values())
-    if isinstance(value, tuple | list):
-        return all(map(is_self_contained, value))
-    if isinstance(value, Tensor):
-        return value.is_cpu and value.numel() <= REPLICAS * LENGTH
-    return isinstance(value, int | float | str | torch.dtype | Capabilities | Requirements | None)
+    if isinstance(value, tuple | list | set | frozenset):
+        for part in value:
+            yield from leaves(part)
+    else:
+        yield value
+
+
+def is_self_contained(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm is cheap to copy, and refers to none of the script's objects, such as its model."""
+
+    def is_plain(value: object) -> bool:
+        if isinstance(value, Tensor):
+            return value.is_cpu and value.numel() <= REPLICAS * LENGTH
+        plain = int | float | str | range | torch.dtype | Capabilities | Requirements | None
+        return isinstance(value, (plain, *GENERATORS))
+
+    return all(map(is_plain, leaves(algorithm)))
 
 
 @torch.no_grad()
-def run_trial(original: Algorithm, resumes: bool = False) -> Tensor:
-    """Return the parameters after some steps of a copy of an algorithm, which a new copy replaces if it `resumes`."""
+def run_trial(original: Algorithm, mixer: TrialMixer, steps: Sequence[int], resumes: bool = False) -> list[Tensor]:
+    """Let a copy of an algorithm take some steps. With `resumes`, a new copy replaces it in the middle.
+
+    Returns:
+        The parameters, and then the numbers in the state, in the attributes and in the recorded quantities.
+    """
+    # An asynchronous algorithm sees a single replica even in the simulator.
+    replicas = 0 if original.asynchronous else tuple(range(REPLICAS))
+    shape = (LENGTH,) if original.asynchronous else (REPLICAS, LENGTH)
+    quantities = Quantities()
     with seeded(0), torch.device("cpu"):
-        x = [torch.randn(REPLICAS, LENGTH, device="cpu")]
-        gradients = torch.randn(STEPS, REPLICAS, LENGTH, device="cpu")
-        layout = Layout([torch.empty(shape) for shape in SHAPES])
-        mixer = MatrixMixer(schedule("ring", REPLICAS))
+        x = [torch.randn(shape, device="cpu")]
+        gradients = torch.randn(len(steps), *shape, device="cpu")
+        layout = Layout([torch.empty(parameter) for parameter in SHAPES])
         algorithm, state = start_copy(original, x)
-        for step, gradient in enumerate(gradients):
+        for step, gradient in zip(steps, gradients, strict=True):
             if resumes and step == RESUMED_STEP:
                 algorithm, _ = start_copy(original, x)
-            context = StepContext(layout, tuple(range(REPLICAS)), None, step, Phase.STEP)
+            context = StepContext(layout, replicas, None, step, Phase.STEP, quantities)
             state = take_trial_step(algorithm, x, [gradient], mixer, state, context)
-    return x[0]
+        results = leaves([x, state, algorithm, quantities.state_dict()])
+        return [torch.as_tensor(value) for value in results if isinstance(value, Tensor | int | float)]
 
 
 def start_copy(original: Algorithm, x: Buffers) -> tuple[Algorithm, State]:

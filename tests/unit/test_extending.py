@@ -9,12 +9,13 @@ import textwrap
 import pytest
 import torch
 from extending import FILES, METHODS, manual_code, registered
-from mistaken_methods import MISTAKES, Caching, FirstHalf, Noisy
+from mistaken_methods import MISTAKES, Caching, FirstHalf, Noisy, UsingCopies
 
 from hvd_gossip import compression, graphs
 from hvd_gossip.algorithms import Algorithm, Capabilities, algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.periodic import PeriodicGossip
+from hvd_gossip.algorithms.trial import check_algorithm
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.graphs.resized import resized
@@ -181,6 +182,15 @@ def test_the_trial_accepts_noise_and_caches_and_leaves_no_trace():
     method = Caching()
     simulator(method)
     assert (method.steps, method.scratch) == (0, {})
+
+
+@pytest.mark.parametrize(
+    "use", ["weight 0", "after a warmup", "if near", "if far", "recorded", "on self", "in the state"]
+)
+def test_the_trial_accepts_any_use_of_averaged_copies(use):
+    check_algorithm(UsingCopies(use))
+    with pytest.raises(ValueError, match="averages copies"):
+        check_algorithm(UsingCopies("none"))
 
 
 def test_a_compressor_of_ones_own_may_pass_on_nan():

@@ -6,7 +6,7 @@ import random
 
 import torch
 
-from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms import Algorithm, Capabilities
 from hvd_gossip.algorithms.adpsgd import ADPSGD
 from hvd_gossip.compression import Compressor
 
@@ -95,6 +95,10 @@ class Cloning(Algorithm):
         if (local.step_index + 1) % self.period == 0:
             mixer.mix(x)
         x[0].mul_(0.9)
+
+
+class HidingItsGraph(Plain):
+    capabilities = Capabilities(uses_graph=False)
 
 
 class UsingCopies(Algorithm):
@@ -194,6 +198,7 @@ MISTAKES = {
     "generator": (OwnGenerator, r"use local\.draw"),
     "clones": (Cloning, "averages copies"),
     "clones now and then": (lambda: Cloning(period=100), "averages copies"),
+    "hidden graph": (HidingItsGraph, "exchanges with neighbors"),
     "unfilled": (lambda: Compressing(Unfilled()), "`_decode` of compressor Unfilled does not fill"),
     "wrong size": (lambda: Compressing(WrongSize()), "`_nbytes` of compressor WrongSize"),
 }

@@ -157,7 +157,8 @@ class Algorithm(ABC):
 
     Attributes:
         name: the algorithm's name in messages and in `ALGORITHMS`.
-        centralized: whether its mixer is the exact mean over all replicas instead of a graph.
+        centralized: whether its mixer is the exact mean, with which it keeps all replicas equal. An algorithm whose
+            replicas differ between global means declares `Capabilities(uses_graph=False)` instead.
         asynchronous: whether replicas step at their own pace, which requires an `AsynchronousMixer`.
         has_global_momentum: whether the momenta of an asynchronous algorithm decay with the steps of all replicas.
         requirements: what it requires of the mixing matrix W.
@@ -281,7 +282,7 @@ def uses_graph(algorithm: Algorithm) -> bool:
 def ignores_graph(algorithm: Algorithm) -> bool:
     """Return whether an algorithm is known to accept a graph without using it."""
     # A user's subclass or wrapper inherits the attribute even if it adds an average with neighbors.
-    return algorithm.averages_globally and is_built_in(algorithm)
+    return not algorithm.capabilities.uses_graph or (algorithm.averages_globally and is_built_in(algorithm))
 
 
 def is_built_in(algorithm: Algorithm) -> bool:

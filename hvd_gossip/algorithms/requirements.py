@@ -48,6 +48,7 @@ class Capabilities:
         supports_shards: it may run on each shard of a model separately, because it treats all values independently,
             apart from `local.norm` and `local.dot`.
         averages_every_step: it exchanges in every step, so with the gain its replicas also share their second moments.
+        uses_graph: it averages with neighbors. An algorithm that takes only global means sets this to False.
     """
 
     uses_gradient: bool = False
@@ -63,6 +64,7 @@ class Capabilities:
     has_state_per_parameter: bool = False
     supports_shards: bool = True
     averages_every_step: bool = False
+    uses_graph: bool = True
 
 
 class Pairing(NamedTuple):

@@ -109,7 +109,7 @@ def take_trial_step(
 
 def check_algorithm(algorithm: Algorithm) -> None:
     """Raise a ValueError if a trial shows a mistake that training would not."""
-    for check in (find_lost_values, find_lost_averages):
+    for check in (find_lost_values, find_lost_averages, find_undeclared_graph):
         mistake = None
         # An algorithm may need the real model or graph, which proves nothing. Its real errors appear in the first step.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
@@ -149,6 +149,17 @@ def find_lost_averages(algorithm: Algorithm) -> str | None:
         "averages copies and never uses the result, as after `x = [buffer.clone() for buffer in x]`. Pass x itself to "
         "the mixer, or write the result back with `x[i].copy_(new)`."
     )
+
+
+def find_undeclared_graph(algorithm: Algorithm) -> str | None:
+    """Return a message if an algorithm that declares to use no graph exchanges with neighbors."""
+    if algorithm.capabilities.uses_graph or algorithm.centralized:
+        return None
+    mixer = TrialMixer()
+    run_trial(algorithm, mixer, WITH_LATE_STEPS)
+    if not (mixer.traffic.neighbors or algorithm.asynchronous):
+        return None
+    return "declares uses_graph=False, but exchanges with neighbors. Remove that, or use only mixer.allreduce_mean."
 
 
 def leaves(value: object) -> Iterator[object]:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hvd_gossip.algorithms.base import Algorithm, is_built_in
 from hvd_gossip.algorithms.gossip import has_equal_replicas
 from hvd_gossip.tasks import Metric, Samples, is_user_task
 from hvd_gossip.tasks.validation import SelectedSamples
@@ -179,11 +180,7 @@ class DivergenceCheck:
         self._warn_of_test_set(record)
         self.warn_of_average(record)
         if has_equal_replicas(self._setup.algorithm) and record["consensus_distance"] > APART:
-            self._warn(
-                "apart",
-                f"The replicas differ under allreduce (consensus distance {record['consensus_distance']:.3g}), which "
-                "averages only gradients. The model probably writes to its parameters in the forward pass.",
-            )
+            self._warn("apart", describe_difference(self._setup.algorithm, record["consensus_distance"]))
         is_last = record["epoch"] == self._setup.config.epochs
         if is_last and self.first_loss is not None and record["train_loss"] > WORSENING * max(1.0, self.first_loss):
             self._warn(
@@ -224,6 +221,19 @@ class DivergenceCheck:
                 f"against {metric.text(record[f'{metric.name}_mean'])}. Either the replicas are too far apart, so "
                 "use a denser graph or a lower --lr.base, or the model has buffers whose mean is not meaningful.",
             )
+
+
+def describe_difference(algorithm: Algorithm, distance: float) -> str:
+    """Return the warning about a centralized algorithm whose replicas are not equal."""
+    if is_built_in(algorithm):
+        return (
+            f"The replicas differ under allreduce (consensus distance {distance:.3g}), which averages only gradients. "
+            "The model probably writes to its parameters in the forward pass."
+        )
+    return (
+        f"Algorithm {algorithm.name!r} declares `centralized`, which promises equal replicas, but their consensus "
+        f"distance is {distance:.3g}. If they may differ, declare Capabilities(uses_graph=False) instead."
+    )
 
 
 def is_far_worse(record: Mapping[str, Any], metric: Metric) -> bool:

@@ -49,7 +49,8 @@ class Schedule(Protocol):
         n: the number of replicas.
         period: the number of rounds after which the graphs repeat, or None.
 
-    The attributes `degree`, `random`, `second_moment` and `by` of `FunctionSchedule` are used if present.
+    The attributes `degree`, `random`, `second_moment` and `by` of `FunctionSchedule` are used if present. So is
+    `is_stepwise`, which says that the graph changes rarely, so that each one may be analyzed as a static graph.
     """
 
     @property

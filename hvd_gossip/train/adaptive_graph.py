@@ -23,7 +23,7 @@ from hvd_gossip.train.records import run_folder
 __all__ = [
     "ADA",
     "AdaRule",
-    "check_own_schedule",
+    "check_adaptive_graph",
     "choose_rule",
     "decide",
     "fit_to_length",
@@ -92,8 +92,8 @@ def warn_if_constant(config: TrainConfig, method: Algorithm, graph: Schedule, st
         warnings.warn(text, stacklevel=2)
 
 
-def check_own_schedule(config: TrainConfig, method: Algorithm, graph: AdaptiveSchedule) -> None:
-    """Raise a ValueError if a user's adaptive schedule is wrong, or does not fit the run."""
+def check_adaptive_graph(config: TrainConfig, method: Algorithm, graph: AdaptiveSchedule) -> None:
+    """Raise a ValueError if an adaptive schedule is wrong, or does not fit the run."""
     topologies = check_adaptive(graph)
     if not method.requirements.static:
         for topology in topologies:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import lru_cache
 
 from hvd_gossip.algorithms.base import Algorithm, uses_graph
 from hvd_gossip.algorithms.periodic import PeriodicGlobalAverage
 from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.graphs import Schedule, complete, random_matching
+from hvd_gossip.graphs import Schedule, Topology, complete, random_matching
+from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.graphs.analysis.neighbors import effective_neighbors
-from hvd_gossip.graphs.families.ada import AdaFeedback, AdaSchedule
 
 __all__ = ["count_neighbors"]
 
@@ -32,20 +32,22 @@ def count_neighbors(method: Algorithm, graph: Schedule, n: int) -> Callable[[int
     group_size = n // graph.n
     # An asynchronous replica averages with one partner at a time, however dense its graph is.
     limit = effective_neighbors(random_matching(graph.n)) if method.asynchronous else graph.n
-    by_degree: dict[int, float] = {}
 
-    @cache
-    def in_epoch(epoch: int) -> float:
+    @lru_cache(maxsize=8)
+    def on_topology(topology: Topology) -> float:
+        return effective_neighbors(topology, period=period)
+
+    @lru_cache(maxsize=8)
+    def in_epoch(epoch: int, decisions: str) -> float:
         return effective_neighbors(graph, epoch, period)
 
     def on_graph(step: int, epoch: int) -> float:
-        if isinstance(graph, AdaSchedule | AdaFeedback):
-            lattice = graph(method.round_of(step), epoch)
-            if lattice.degree not in by_degree:
-                by_degree[lattice.degree] = effective_neighbors(lattice, period=period)
-            return by_degree[lattice.degree]
+        if getattr(graph, "is_stepwise", False):
+            return on_topology(graph(method.round_of(step), epoch))
         is_stationary = graph.period is not None or getattr(graph, "random", False)
-        return in_epoch(0 if is_stationary else epoch)
+        # The learning rate of an epoch's first step is computed both before and after its graph is chosen.
+        decisions = repr(graph.state_dict()) if needs_feedback(graph) else ""
+        return in_epoch(0 if is_stationary else epoch, decisions)
 
     return lambda step, epoch: group_size * min(limit, on_graph(step, epoch))
 

@@ -21,7 +21,7 @@ from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.algorithms.registry import MEAN
-from hvd_gossip.graphs import AdaFeedback, Schedule, schedule
+from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.adaptive import needs_feedback
 from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.migrations.runs import Conventions, earlier_gossip_folder, has_fallen_back
@@ -31,7 +31,7 @@ from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.train import adaptive_graph, config as configuration, own_recipe, recipe
-from hvd_gossip.train.adaptive_graph import AdaRule, check_own_schedule
+from hvd_gossip.train.adaptive_graph import AdaRule, check_adaptive_graph
 from hvd_gossip.train.neighbors import count_neighbors
 from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, TrainConfig
@@ -359,8 +359,8 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     # A simulation or a single rank survives with any backend, so only the optimizer checks it against `on_failure`.
     compression = COMPRESSION_DTYPES.get(config.compression)
     check_options(method, Options(compression=compression, allreduce_backend=config.allreduce_backend))
-    if needs_feedback(graph) and not isinstance(graph, AdaFeedback):
-        check_own_schedule(config, method, graph)
+    if needs_feedback(graph):
+        check_adaptive_graph(config, method, graph)
     if not method.centralized:
         method.prepare(graph)
     return method, graph

@@ -21,6 +21,7 @@ from hvd_gossip.dbench import experiment_file
 from hvd_gossip.graphs.resized import resized
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import setup
+from hvd_gossip.train.neighbors import count_neighbors
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log
 
@@ -228,6 +229,14 @@ def test_a_later_graph_that_the_algorithm_cannot_use_is_refused_before_training(
 def test_a_script_cannot_name_a_schedule_that_would_get_no_measurements():
     with pytest.raises(ValueError, match="needs measurements"):
         simulator("dpsgd", "shortcuts").step((torch.ones(4, 1, 3),))
+
+
+def test_the_learning_rate_follows_the_graph_that_a_schedule_has_just_chosen():
+    schedule = graphs.schedule("shortcuts", 16)
+    count = count_neighbors(algorithm("dpsgd"), schedule, 16)
+    on_ring = count(10, 1)
+    schedule.decide(1, 1.0)
+    assert on_ring < count(10, 1) == count_neighbors(algorithm("dpsgd"), schedule.choices[1], 16)(0, 0)
 
 
 def test_survivors_follow_the_decisions_of_the_whole_schedule():

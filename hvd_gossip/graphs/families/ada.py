@@ -38,6 +38,7 @@ class AdaSchedule(FunctionSchedule):
     """
 
     is_constant: bool
+    is_stepwise = True
 
 
 @register
@@ -188,6 +189,7 @@ class AdaFeedback:
     period: int | None = None
     random = False
     by = "epoch"
+    is_stepwise = True
 
     def __init__(
         self, name: str, n: int, measure: str, target: float, hysteresis: float, bounds: tuple[int, int, int]

@@ -40,12 +40,13 @@ class TrainState:
         """Go on at the beginning of an epoch, or after what other replicas have done of it."""
         self.epoch = epoch
         self.current = current or EpochState()
+        self.replicas.quantities.clear()
         self.replicas.stepper.step_count = steps = epoch * self.replicas.steps_per_epoch + self.current.step
         self.lr_scheduler.advance(steps)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as values that `torch.load` reads with `weights_only`."""
-        return {
+        state = {
             "replicas": self.replicas.state_dict(),
             "optimizer_layout": list(self.replicas.optimizer_layout),
             "optimizer_settings": self.optimizer_settings,
@@ -53,6 +54,9 @@ class TrainState:
             "schedule": self.schedule.state_dict() if needs_feedback(self.schedule) else None,
             "current": asdict(self.current),
         }
+        if quantities := self.replicas.quantities.state_dict():
+            state["quantities"] = quantities
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any], epoch: int) -> None:
         """Continue bit for bit where `state_dict` was taken.
@@ -62,6 +66,7 @@ class TrainState:
             epoch: the epochs that were done then.
         """
         self.replicas.load_state_dict(state["replicas"])
+        self.replicas.quantities.load_state_dict(state.get("quantities", ()))
         self.optimizer_settings = state["optimizer_settings"]
         self.lr_scheduler.load_state_dict(state["lr_scheduler"])
         if needs_feedback(self.schedule):

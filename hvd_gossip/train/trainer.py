@@ -291,7 +291,7 @@ class Trainer:
         scheduler = self.state.lr_scheduler
         if is_evaluated and isinstance(scheduler, OwnScheduler) and scheduler.validates:
             record["validation"] = backend.validation_results(epoch, check)
-        record |= probe_entries(current.probes)
+        record |= probe_entries(current.probes) | backend.quantity_entries()
         if backend.stepper.feedback:
             # The metric of a task may have one of these names.
             record = record | backend.stepper.feedback.summary() | record

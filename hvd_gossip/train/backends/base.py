@@ -8,14 +8,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
+from itertools import chain
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.algorithms.base import is_built_in
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.notices import describe_method
+from hvd_gossip.algorithms.quantities import Quantities, quantity_entries
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.gradients import Loss
@@ -87,6 +90,7 @@ class Backend(ABC):
         optimizer_layout: its class, and the names of its parameters.
         stepper: counts steps and traffic.
         norms: records the norms of parameters and gradients.
+        quantities: what a user's algorithm has recorded in this epoch.
         is_simulated: whether one process holds all replicas.
         has_common_steps: whether all processes take the same step at the same time.
         device_text: the device of the first replica, and who shares it.
@@ -131,6 +135,7 @@ class Backend(ABC):
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
         self._epoch = 0
         self._losses = StepLosses()
+        self.quantities = Quantities()
         self._failures = parse_failures(setup.config.failures, setup.config.n or self.replicas)
         self._died: list[dict[str, Any]] = []
         self._replacements: list[dict[str, Any]] = []
@@ -340,6 +345,14 @@ class Backend(ABC):
             **(self.test_results(epoch, check, self._setup.config.evaluate != "averaged") if is_evaluated else {}),
             "consensus_distance": self._consensus_distance(),
         }
+
+    def quantity_entries(self) -> dict[str, float]:
+        """Return the means of what the algorithm has recorded since the last call; all processes call it."""
+        if is_built_in(self._setup.algorithm):
+            return {}
+        parts = self.group.allgather(self.quantities.state_dict())
+        self.quantities.clear()
+        return quantity_entries(chain(*parts))
 
     def test_results(self, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
         """Return what the mean of the replicas reaches on the test set, and with `each` what each of them does."""

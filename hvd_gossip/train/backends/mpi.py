@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.gossip import Gossip, has_equal_replicas
+from hvd_gossip.algorithms.runner import Runner
 from hvd_gossip.balance.monitor import REMEDIES, Remedy
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
@@ -115,6 +116,8 @@ class MPIBackend(Backend):
         elif ranks.size > 1:
             self.device_text += f"; transport {self.optimizer.gossip.transport_details}"
         self.optimizer.gossip.seed = config.seed
+        if isinstance(engine := self.optimizer.gossip.engine, Runner):
+            self.quantities = engine.quantities
         # The trainer itself names the method, and tells of a run that diverges or whose graph never changes.
         self.optimizer.gossip.methods.prints_name = False
         self.optimizer.gossip.reports_payoff = False

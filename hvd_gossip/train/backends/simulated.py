@@ -93,6 +93,7 @@ class SimulatedBackend(Backend):
         if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)
         self.optimizer, self.stepper = self.sim.optimizer, self.sim
+        self.quantities = self.sim.quantities
         optimizers = self.sim.optimizers
         named = [list(zip(self.sim.stack.parameters, own, strict=True)) for own in optimizers.parameters]
         self.optimizer_layout = layout_of(self.optimizer, named[0], optimizers.stacked)

@@ -12,6 +12,7 @@ from tensorboard.compat.proto.event_pb2 import Event, SessionLog
 from tensorboard.summary.writer.record_writer import RecordWriter
 from torch.utils.tensorboard.summary import histogram, hparams, scalar, text
 
+from hvd_gossip.algorithms.quantities import PREFIX
 from hvd_gossip.tasks import Metric
 from hvd_gossip.train.records.entries import other_scores
 from hvd_gossip.utils.files import append
@@ -113,6 +114,7 @@ class Events:
         curves = {tag: record[name] for name, tag in self._names.items() if name in record}
         curves |= {f"{name}/averaged model": value for name, value in other_scores(record).items()}
         curves |= {f"dispersion of parameter norms/{name}": x for name, x in record.get("dispersion", {}).items()}
+        curves |= {name: value for name, value in record.items() if name.startswith(PREFIX)}
         summaries = [scalar(tag, value) for tag, value in curves.items()]
         for entry in record.get("failures", ()):
             note = f"Ranks {entry['ranks']} failed; {entry['left']} continued after {entry['seconds']:.2f} s."

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms import Algorithm, Capabilities
 from hvd_gossip.algorithms.adpsgd import ADPSGD
 
 
@@ -68,3 +68,24 @@ class WarmUp(ADPSGD):
         local.record("steps", state.steps)
         super().step(x, local, mixer, state)
         return Count(state.steps + 1)
+
+
+class Attacked(Algorithm):
+    """Replica 0 gets the value `poison`. The others train alone."""
+
+    name = "attacked"
+    capabilities = Capabilities(uses_graph=False)
+    unscored = (0,)
+
+    def __init__(self, poison=1.0):
+        self.poison = poison
+
+    def step(self, x, local, mixer, state):
+        local.update()
+        x[0].masked_fill_(local.replica_index == 0, self.poison)
+        local.record("index", local.replica_index)
+        local.record("step", local.step_index)
+
+
+class AttackedAsynchronously(WarmUp):
+    unscored = (0,)

@@ -165,6 +165,8 @@ class Algorithm(ABC):
         capabilities: which options it supports.
         uses_gain: whether the updates of optimizers such as Adam are scaled to the length that allreduce would give.
             None leaves them unscaled like False, but gives a warning.
+        unscored: the indices of replicas that may diverge, such as attackers. The commands leave them out of all
+            scores, losses, distances, norms and quantities, and out of the averaged model.
         built_from: the spec string that the algorithm was built from, or None.
     """
 
@@ -175,6 +177,7 @@ class Algorithm(ABC):
     requirements: Requirements = Requirements()
     capabilities: Capabilities = Capabilities()
     uses_gain: bool | None = None
+    unscored: Collection[int] = ()
     built_from: str | None = None
 
     # Each of these describes one or a few of the package's own algorithms, for which runners have special code.
@@ -246,6 +249,7 @@ class Wrapper(Algorithm):
     def __init__(self, base: Algorithm) -> None:
         self.base = base
         self.requirements = base.requirements
+        self.unscored = base.unscored
         self.mixes_copy = base.mixes_copy
         self.corrects_momentum = base.corrects_momentum
         self.averages_globally = base.averages_globally

@@ -97,10 +97,10 @@ class NormRecorder:
         """Continue where `state_dict` was taken."""
         self._steps, self._records = list(state["steps"]), list(state["records"])
 
-    def gather(self, group: ProcessGroup, epoch: int) -> Norms | None:
+    def gather(self, group: ProcessGroup, epoch: int, unscored: Sequence[int] = ()) -> Norms | None:
         """Return what all processes have recorded since the last call, on process 0, and None elsewhere.
 
-        It is called when the last average of an epoch has ended.
+        It is called when the last average of an epoch has ended. The `unscored` replicas are left out.
         """
         with self.seconds:
             records = torch.stack(self._records)
@@ -113,6 +113,8 @@ class NormRecorder:
         # Where ranks have died at the end of an epoch, others may have recorded it twice.
         count = min(map(len, parts))
         steps, norms = steps[-count:], np.concatenate([part[-count:] for part in parts], axis=2)
+        if unscored:
+            norms = np.delete(norms, unscored, axis=2)
         return Norms(self.names, np.full(len(steps), epoch), steps, *(norms[:, kind] for kind in range(3)))
 
 

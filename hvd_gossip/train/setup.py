@@ -6,8 +6,9 @@ import dataclasses
 import math
 import re
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from numbers import Integral
 from pathlib import Path
 from typing import NamedTuple
 
@@ -83,6 +84,11 @@ class Setup(NamedTuple):
     def has_graph(self) -> bool:
         """Whether the algorithm averages on the graph of the configuration."""
         return uses_graph(self.algorithm)
+
+    @property
+    def unscored(self) -> list[int]:
+        """The replicas that the results leave out, in ascending order."""
+        return sorted(set(map(int, self.algorithm.unscored)))
 
     def scaling_neighbors(self, steps_per_epoch: int) -> Callable[[int], float] | None:
         """Return the function from a step to the neighbors that the learning rate follows, if it follows any."""
@@ -344,6 +350,28 @@ def options_of(config: TrainConfig) -> Options:
     )
 
 
+def check_unscored(config: TrainConfig, method: Algorithm, n: int) -> None:
+    """Raise a ValueError unless the replicas that an algorithm leaves unscored are some of the run's."""
+    unscored = method.unscored
+    is_collection = isinstance(unscored, Collection)
+    if not is_collection or not all(isinstance(i, Integral) and 0 <= i < n for i in unscored) or len({*unscored}) == n:
+        raise ValueError(
+            f"algorithm {method.name!r}: unscored must list replicas from 0 to {n - 1}, but not all of them. "
+            f"Got {unscored!r}."
+        )
+    options = {
+        "failures": config.failures,
+        "on_failure": config.on_failure != "abort",
+        "probe_every": config.probe_every,
+    }
+    for name, is_used in options.items():
+        if is_used and len(unscored):
+            raise ValueError(
+                f"`{name}` cannot be combined with algorithm {method.name!r}, which leaves replicas unscored. "
+                "Remove it."
+            )
+
+
 def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     """Build algorithm and schedule, and check that they fit each other and the other options.
 
@@ -351,6 +379,7 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
         ValueError: names the algorithm, what it needs, and what it got.
     """
     method = method_of(config)
+    check_unscored(config, method, n)
     spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
     graph = schedule(spec, configuration.graph_size(config, n), config.seed)
     optimizer = configuration.with_optimizer(config).optimizer

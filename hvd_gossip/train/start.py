@@ -80,6 +80,7 @@ class RunStart:
             epoch_samples=self._parts.epoch_samples,
             rules=self._parts.conventions.rules,
             closest_optimizer=closest_builtin(backend.optimizer),
+            **({"unscored": backend.unscored} if backend.unscored else {}),
             # On GPUs, NCCL may have taken the place of the library in the configuration.
             **({"allreduce_backend": backend.allreduce_backend} if backend.allreduce_backend else {}),
         )
@@ -97,6 +98,9 @@ class RunStart:
             say(f"computing with {backend.computation}; data loader workers: {workers}{reason}", always=True)
         say(backend.describe_method())
         say(learning_rate)
+        if unscored := backend.unscored:
+            numbers = ", ".join(map(str, unscored[:8])) + ", …" * (len(unscored) > 8)
+            say(f"the results leave out {len(unscored)} of {backend.replicas} replicas: {numbers}")
         if omitted := backend.omitted:
             names = ", ".join(omitted[:3]) + ", …" * (len(omitted) > 3)
             say(f"{len(omitted)} tensors are frozen, because the optimizer leaves them out: {names}")

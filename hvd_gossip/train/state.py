@@ -56,6 +56,9 @@ class TrainState:
         }
         if quantities := self.replicas.quantities.state_dict():
             state["quantities"] = quantities
+        if self.replicas.unscored:
+            # Readers of the mean replica may not have the code of the algorithm.
+            state["unscored"] = self.replicas.unscored
         return state
 
     def load_state_dict(self, state: Mapping[str, Any], epoch: int) -> None:

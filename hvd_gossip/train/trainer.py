@@ -295,7 +295,7 @@ class Trainer:
         if backend.stepper.feedback:
             # The metric of a task may have one of these names.
             record = record | backend.stepper.feedback.summary() | record
-        if recorded := backend.norms.gather(self.group, epoch + 1):
+        if recorded := backend.norms.gather(self.group, epoch + 1, backend.unscored):
             norms.save(self.folder / "norms", recorded)
         norms_seconds = current.norms_seconds + backend.norms.seconds.reset()
         record |= {"norms_seconds_per_step": norms_seconds / max(1, current.steps_taken), **norms.dispersion(recorded)}

@@ -83,6 +83,7 @@ class Backend(ABC):
         computation: its precision, memory format and compilation.
         loader: reads all batches of this process.
         shards: the training batches of its replicas.
+        unscored: the replicas that the results leave out.
         omitted: the parameters that are frozen because the task's optimizer leaves them out.
         epoch_samples: the number of samples in an epoch of all replicas.
         steps_per_epoch: until the last replica has used its shard.
@@ -123,6 +124,7 @@ class Backend(ABC):
         self.model: nn.Module = built[0]
         self._setup: Setup = built[1]
         self.task = self._setup.task
+        self.unscored = setup.unscored
         self.epoch_samples = setup.epoch_samples or len(self.task.train)
         self._accumulates = (setup.config.data.accumulation or 1) > 1
         self.omitted: list[str] = group.run_collectively(lambda: group.warn_on_rank_0(self._try_own_recipe))
@@ -219,13 +221,21 @@ class Backend(ABC):
         newest = [values[-1] for values, densities in self.losses() if len(values) and densities[-1]]
         return torch.stack(newest).tolist() if newest else []
 
-    @abstractmethod
     def losses(self) -> list[Losses]:
-        """Return the losses of each replica of this process in the steps of the epoch, of shape [steps] each."""
+        """Return the losses of each replica of this process in the steps of the epoch. Unscored ones have none."""
+        losses = self._replica_losses()
+        for replica in self.unscored:
+            if replica in self._own:
+                losses[replica - self._own.start] = StepLosses().all()
+        return losses
+
+    @abstractmethod
+    def _replica_losses(self) -> list[Losses]:
+        """Return these losses for every replica, of shape [steps] each."""
 
     @abstractmethod
     def _consensus_distance(self) -> float:
-        """Return the distance of the replicas from their mean."""
+        """Return the distance of the scored replicas from their mean."""
 
     @abstractmethod
     def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
@@ -352,7 +362,7 @@ class Backend(ABC):
             return {}
         parts = self.group.allgather(self.quantities.state_dict())
         self.quantities.clear()
-        return quantity_entries(chain(*parts))
+        return quantity_entries(chain(*parts), self.unscored)
 
     def test_results(self, epoch: int, check: StopCheck, each: bool) -> dict[str, Any]:
         """Return what the mean of the replicas reaches on the test set, and with `each` what each of them does."""

@@ -24,6 +24,7 @@ from hvd_gossip.tasks.validation import SelectedSamples, evaluated_on, fixed_sub
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.train.backends.computation import AUTOCAST_DTYPES, Computation, autocast
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
+from hvd_gossip.train.backends.scored_ranks import ScoredRanks
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.totals import LoadedBatch, Totals, batch_totals, can_be_divided, count_sums
 from hvd_gossip.train.interruptions import StopCheck
@@ -127,6 +128,7 @@ class Evaluator:
         self._task = task = setup.task
         self._sampled_task = dataclasses.replace(task, metric=first_only(task.metric))
         self._seeds = setup.seeds._replace(device=device)
+        self._unscored = setup.unscored
         self._loader = loader
         self._shards = shards
         self._precision = computation.precision
@@ -141,25 +143,30 @@ class Evaluator:
             self._sampled_task = evaluated_on(self._sampled_task, sample)
 
     def of_ranks(self, model: nn.Module, ranks: World, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        """Evaluate the averaged model in parts on all ranks, and with `each` also every rank's own replica."""
+        """Evaluate the averaged model in parts on all ranks, and with `each` also every scored rank's own replica."""
         size = ranks.size
         self._shards.divide_among(size, ranks.rank)
         was_training = model.training
+        is_scored = ranks.rank not in self._unscored
+        averaging = ScoredRanks(ranks, self._unscored).averaged if self._unscored else hvd.averaged
         with check.sharing_errors():
             inputs, sample, part = self._load(model, epoch, each, size, ranks.rank)
             calibration = list(chain.from_iterable(inputs))
+            # A metric may refuse the outputs of a model that has diverged. The part comes after the sample.
+            own_batches = (batch for batch in check.over(sample) if is_scored)
             with preserved(model, model.parameters()):
-                own = model_totals(model, self._sampled_task, check.over(sample), self._precision, self._seeds)
+                own = model_totals(model, self._sampled_task, own_batches, self._precision, self._seeds)
             model.eval()
             batches = zip(self.seeded(check.over(calibration), ranks.rank, epoch))
-            with preserved(model, model.parameters()), hvd.averaged(model, batches):
+            with preserved(model, model.parameters()), averaging(model, batches):
                 found = self._totals_of(model, check.over(part))
         model.train(was_training)
-        replicas = ranks.allgather(ranks.run_collectively(own.compute)) if each else []
+        compute = own.compute if is_scored else lambda: None
+        replicas = ranks.allgather(ranks.run_collectively(compute)) if each else []
         if (averaged := found.compute_on(ranks, size)) is None:
             # The part of a rank that has died is missing.
             return self.of_ranks(model, ranks, epoch, each, check)
-        return Evaluation(averaged, replicas)
+        return Evaluation(averaged, list(filter(None, replicas)))
 
     def of_common_model(self, model: nn.Module, ranks: World) -> Scores:
         """Evaluate in parts a model that is the same on all ranks."""

@@ -6,7 +6,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -32,6 +32,7 @@ from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.label_weights import zero_gradients
 from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.optimizer_layout import layout_of
+from hvd_gossip.train.backends.scored_ranks import ScoredRanks
 from hvd_gossip.train.backends.step_losses import Losses
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
@@ -344,11 +345,13 @@ class MPIBackend(Backend):
         self._died = [loss._asdict() for loss in new]
         return super().details()
 
-    def losses(self) -> list[Losses]:
+    def _replica_losses(self) -> list[Losses]:
         """Return this replica's losses in the steps of the epoch."""
         return [self._losses.all()]
 
     def _consensus_distance(self) -> float:
+        if self.unscored:
+            return ScoredRanks(self.group, self.unscored).consensus_distance(self.model)
         return hvd.consensus_distance(self.model)
 
     def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
@@ -360,18 +363,23 @@ class MPIBackend(Backend):
         ranks = self.group
         self.model.eval()
         size = 0
-        # The shard of a rank that dies meanwhile would be missing from BatchNorm's statistics.
-        while size != ranks.size:
-            size = ranks.size
-            self.shards.divide_among(ranks.size, ranks.rank)
-            with check.sharing_errors():
-                inputs = check.over(next(self.shards.all_inputs(epoch)))
-                # Of a tuple, `merge` takes the first item.
-                hvd.merge(self.model, zip(self._evaluator.seeded(inputs, ranks.rank, epoch)))
-        # The score has to be that of the saved model, which has the counters of rank 0.
-        entries = self.model.state_dict().items()
-        hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})
-        yield self._evaluator.of_common_model(self.model, ranks)
+        with ExitStack() as stack:
+            # The shard of a rank that dies meanwhile would be missing from BatchNorm's statistics.
+            while size != ranks.size:
+                size = ranks.size
+                self.shards.divide_among(ranks.size, ranks.rank)
+                with check.sharing_errors():
+                    inputs = check.over(next(self.shards.all_inputs(epoch)))
+                    # Of a tuple, `merge` takes the first item.
+                    batches = zip(self._evaluator.seeded(inputs, ranks.rank, epoch))
+                    if self.unscored:
+                        stack.enter_context(ScoredRanks(ranks, self.unscored).averaged(self.model, batches))
+                    else:
+                        hvd.merge(self.model, batches)
+            # The score has to be that of the saved model, which has the counters of rank 0.
+            entries = self.model.state_dict().items()
+            hvd.broadcast_parameters({name: v for name, v in entries if isinstance(v, Tensor) and not is_inexact(v)})
+            yield self._evaluator.of_common_model(self.model, ranks)
 
     def _settled_optimizers(self) -> list[torch.optim.Optimizer]:
         self.optimizer.gossip.cancel_pending()

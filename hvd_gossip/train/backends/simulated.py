@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -23,7 +24,7 @@ from hvd_gossip.mixing.base import IdentityMixer
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.sim import Simulator, probe
+from hvd_gossip.sim import Simulator, Stack, probe
 from hvd_gossip.sim.new_replicas import add_replicas
 from hvd_gossip.sim.simulator import build_mixer
 from hvd_gossip.train.backends import device as devices, initial_model
@@ -206,21 +207,29 @@ class SimulatedBackend(Backend):
             return self.sim.unclipped_norms[0]
         return total_norm([view[0] for view in self.sim.gradients.views])
 
-    def losses(self) -> list[Losses]:
+    def _replica_losses(self) -> list[Losses]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
         return [self._losses.of_replicas(i, length) for i, length in enumerate(self.shards.lengths)]
 
+    def _scored_stack(self) -> Stack:
+        """Return the replicas, or a copy of the scored ones."""
+        if not self.unscored:
+            return self.sim.stack
+        stack = copy.copy(self.sim.stack)
+        stack.keep(sorted(set(self._own).difference(self.unscored)))
+        return stack
+
     def _consensus_distance(self) -> float:
-        return self.sim.stack.consensus_distance()
+        return self._scored_stack().consensus_distance()
 
     def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        return evaluator.of_stack(self.sim.stack, epoch, each, check)
+        return evaluator.of_stack(self._scored_stack(), epoch, each, check)
 
     @contextmanager
     def _merged(self, epoch: int, check: StopCheck) -> Iterator[Scores]:
         """Let the model be the mean of all replicas inside, and yield its scores on the test set."""
         self.sim.stack.train(False)
-        with self.sim.stack.use_mean() as model:
+        with self._scored_stack().use_mean() as model:
             yield self._evaluator.merge(model, epoch, check)
 
     def _settled_optimizers(self) -> list[torch.optim.Optimizer]:

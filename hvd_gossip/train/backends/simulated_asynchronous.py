@@ -117,7 +117,7 @@ class AsynchronousSimulation(SimulatedBackend):
     def _first_losses(self) -> Losses:
         return next(filter(None, self._epoch_losses), StepLosses()).all()
 
-    def losses(self) -> list[Losses]:
+    def _replica_losses(self) -> list[Losses]:
         """Return each replica's losses in the steps of the epoch that it has finished."""
         return [losses.all() for losses in self._epoch_losses]
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -60,14 +61,15 @@ class Part(NamedTuple):
     """What one file of a checkpoint holds.
 
     Attributes:
-        models: the `state_dict` of each replica. Those after the first may leave out what all of them share.
+        models: returns the `state_dict` of each replica but those with the given indices. All after the first may
+            leave out what they share.
         optimizers: their states. One may serve several replicas, with tensors of shape `[rows, *shape]`.
         parameters: the shapes of an optimizer's parameters by name, in the order of their numbers, or None if they are
             unknown.
         is_stacked: whether an optimizer may serve several replicas.
     """
 
-    models: Iterator[Mapping[str, Any]]
+    models: Callable[[Collection[int]], Iterable[Mapping[str, Any]]]
     optimizers: Sequence[Mapping[str, Any]]
     parameters: Shapes | None
     is_stacked: bool
@@ -100,7 +102,7 @@ class Means:
 
 
 def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
-    """Return the mean of all replicas in a checkpoint, `x = (1/n) sum_i x_i`, and that of their optimizers' states.
+    """Return the mean of a checkpoint's scored replicas, `x = (1/n) sum_i x_i`, and that of their optimizers' states.
 
     Args:
         place: the checkpoint.
@@ -122,14 +124,18 @@ def read_mean(place: Path, rebuild: Callable[[], nn.Module]) -> StoredMean:
             part = part_of_rank(saved, place, layout)
         else:
             part = part_of_simulation(saved, place, layout, rebuild)
-        for replica in part.models:
+        # Indices within this part.
+        unscored = {index - len(augmentation) for index in state.get("unscored", ())}
+        for replica in part.models(unscored):
             for name, value in replica.items():
                 model.add(name, value, isinstance(value, Tensor) and is_inexact(value))
         has_names &= part.parameters is not None and all(map(has_standard_form, part.optimizers))
+        first = 0
         for optimizer in part.optimizers if has_names else ():
-            add_optimizer(moments, optimizer, part.parameters or {}, part.is_stacked)
-        for optimizer in part.optimizers:
-            if has_own_format(optimizer) and part.parameters and not part.is_stacked:
+            skipped = {index - first for index in unscored}
+            first += add_optimizer(moments, optimizer, part.parameters or {}, part.is_stacked, skipped)
+        for index, optimizer in enumerate(part.optimizers):
+            if has_own_format(optimizer) and part.parameters and not part.is_stacked and index not in unscored:
                 own_state.add(optimizer, part.parameters.values())
         attributes.append(part.attributes)
         augmentation += part.augmentation
@@ -157,15 +163,28 @@ def by_parameter(moments: Means) -> OptimizerState:
     return state
 
 
-def add_optimizer(moments: Means, state: Mapping[str, Any], parameters: Shapes, is_stacked: bool) -> None:
-    """Add the state of an optimizer's parameters, by the rule of `is_averaged`."""
+def add_optimizer(
+    moments: Means, state: Mapping[str, Any], parameters: Shapes, is_stacked: bool, skipped: Collection[int] = ()
+) -> int:
+    """Add the state of an optimizer's parameters by the rule of `is_averaged`, apart from some of its replicas.
+
+    Returns:
+        The number of replicas that the optimizer serves.
+    """
+    count = 1
     for index, (name, shape) in enumerate(parameters.items()):
         for key, value in state["state"].get(index, {}).items():
             if not isinstance(value, Tensor):
                 moments.add((name, key), value, is_mean=False)
                 continue
-            for row in value.unbind() if is_stacked and value.dim() > len(shape) else [value]:
-                moments.add((name, key), row, is_averaged(key, row, torch.Size(shape)))
+            has_rows = is_stacked and value.dim() > len(shape)
+            rows = value.unbind() if has_rows else [value]
+            count = max(count, len(rows))
+            for number, row in enumerate(rows):
+                # A stacked optimizer has one step count for all its replicas.
+                if number not in skipped or (is_stacked and not has_rows):
+                    moments.add((name, key), row, is_averaged(key, row, torch.Size(shape)))
+    return count
 
 
 def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout) -> Part:
@@ -174,7 +193,7 @@ def part_of_rank(saved: Mapping[str, Any], place: Path, layout: OptimizerLayout)
     if layout.groups and parameters:
         parameters = {name: parameters[name] for group in layout.groups for name in group if name}
     return Part(
-        models=iter([saved["model"]]),
+        models=lambda skipped: [] if 0 in skipped else [saved["model"]],
         optimizers=[saved["optimizer"]],
         parameters=parameters,
         is_stacked=False,
@@ -200,7 +219,7 @@ def part_of_simulation(
     if "layout" not in stacked:
         stacked = stacked | named_stack(stacked, place, rebuild())
     return Part(
-        models=without_repetitions(stacked),
+        models=partial(without_repetitions, stacked),
         optimizers=stacked["optimizers"],
         parameters={name: slot[2] for name, slot in stacked["layout"].items()},
         is_stacked=layout.is_stacked,
@@ -210,10 +229,11 @@ def part_of_simulation(
     )
 
 
-def without_repetitions(stacked: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+def without_repetitions(stacked: Mapping[str, Any], skipped: Collection[int]) -> Iterator[dict[str, Any]]:
     """Yield the replicas of a simulation. Only the first has the frozen tensors that all of them share."""
     common = stacked["shared"].keys() - {name for own in stacked["own"] for name in own}
-    for index, replica in enumerate(saved_replicas(stacked)):
+    kept = (replica for index, replica in enumerate(saved_replicas(stacked)) if index not in skipped)
+    for index, replica in enumerate(kept):
         yield {name: value for name, value in replica.items() if index == 0 or name not in common}
 
 

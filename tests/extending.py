@@ -11,7 +11,7 @@ from code_blocks import examples
 from hvd_gossip.train import extension
 
 METHODS = Path(__file__).parents[1] / "mpi_scripts" / "examples" / "methods"
-FILES = ("relay_sgd.py", "deep_squeeze.py", "consensus_control.py")
+FILES = ("relay_sgd.py", "deep_squeeze.py", "consensus_control.py", "clipped_gossip.py")
 SINGLE_NEIGHBORS = [{"algorithm": name, "graph": "binary_tree"} for name in ("clipped", "relay_sgd")]
 """Methods that see single neighbors, and may be sharded."""
 

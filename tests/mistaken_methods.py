@@ -198,7 +198,6 @@ MISTAKES = {
     "generator": (OwnGenerator, r"use local\.draw"),
     "clones": (Cloning, "averages copies"),
     "clones now and then": (lambda: Cloning(period=100), "averages copies"),
-    "hidden graph": (HidingItsGraph, "exchanges with neighbors"),
     "unfilled": (lambda: Compressing(Unfilled()), "`_decode` of compressor Unfilled does not fill"),
     "wrong size": (lambda: Compressing(WrongSize()), "`_nbytes` of compressor WrongSize"),
 }

@@ -20,8 +20,10 @@ METHODS = [
     ("clipped", "star"),
     ("clipped", "one_peer_exponential"),
     ("squeezed:compressor=int8", "ring"),
+    ("sparse", "auto"),
     ("relay_sgd", "binary_tree"),
     ("deep_squeeze", "ring"),
+    ("clipped_gossip:attackers=1", "ring"),
 ]
 
 

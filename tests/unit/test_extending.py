@@ -9,12 +9,13 @@ import textwrap
 import pytest
 import torch
 from extending import FILES, METHODS, manual_code, registered
-from mistaken_methods import MISTAKES, Caching, FirstHalf, Noisy, UsingCopies
+from mistaken_methods import MISTAKES, Caching, FirstHalf, HidingItsGraph, Noisy, UsingCopies
 
 from hvd_gossip import compression, graphs
 from hvd_gossip.algorithms import Algorithm, Capabilities, algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.periodic import PeriodicGossip
+from hvd_gossip.algorithms.quantities import quantity_entries
 from hvd_gossip.algorithms.trial import check_algorithm
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench import experiment_file
@@ -53,7 +54,7 @@ def test_the_experiments_of_the_page_and_of_the_examples_are_valid(tmp_path, mon
     (tmp_path / "mpi_scripts").symlink_to(METHODS.parents[1])
     monkeypatch.chdir(tmp_path)
     assert len(experiment_file.read(tmp_path / "mine.yaml").settings("squeezed")) == 3
-    assert len(experiment_file.read(METHODS / "compare.yaml").implementations) == 10
+    assert len(experiment_file.read(METHODS / "compare.yaml").implementations) == 12
 
 
 def test_the_compressor_is_a_contraction():
@@ -87,6 +88,21 @@ def test_relay_sgd_follows_its_paper():
             torch.testing.assert_close(sim.buffers[0][rank, 0], sum(arrived) / len(arrived))
     with pytest.raises(ValueError, match="needs a tree"):
         simulator("relay_sgd", "ring")
+
+
+def test_clipped_gossip_limits_the_pull_of_an_attacker_and_is_dpsgd_without_a_limit():
+    def after_a_step(method):
+        torch.manual_seed(0)
+        sim = simulator(method)
+        sim.step((torch.arange(12.0).view(4, 1, 3) / 100,))
+        return sim
+
+    expected = after_a_step("dpsgd").buffers[0]
+    torch.testing.assert_close(after_a_step("clipped_gossip:tau=inf").buffers[0], expected)
+    attacked = after_a_step("clipped_gossip:tau=0.3,attackers=1,sigma=1000")
+    distances = (attacked.buffers[0] - expected).norm(dim=1)
+    assert distances[2] < 1e-6 < distances[1] < 0.11
+    assert quantity_entries(attacked.quantities.state_dict(), [0]) == {"method/clipped fraction": pytest.approx(1 / 3)}
 
 
 class Custom(Algorithm):
@@ -192,6 +208,11 @@ def test_the_trial_accepts_any_use_of_averaged_copies(use):
     check_algorithm(UsingCopies(use))
     with pytest.raises(ValueError, match="averages copies"):
         check_algorithm(UsingCopies("none"))
+
+
+def test_an_algorithm_without_a_graph_may_not_exchange_with_neighbors():
+    with pytest.raises(ValueError, match="declares uses_graph=False, but exchanges with neighbors"):
+        simulator(HidingItsGraph(), "auto")
 
 
 def test_a_compressor_of_ones_own_may_pass_on_nan():

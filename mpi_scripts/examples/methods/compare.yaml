@@ -1,4 +1,4 @@
-# Three methods of one's own beside built-in ones, on non-IID data. The last three rows repeat some on IID data.
+# Four methods of one's own beside built-in ones, on non-IID data. The last three rows repeat some on IID data.
 #   hvd-gossip dbench mpi_scripts/examples/methods/compare.yaml
 #   hvd-gossip report runs/methods --extension mpi_scripts/examples/methods/extension.py --out report
 folder: runs/methods
@@ -19,6 +19,12 @@ implementations:
     search: {algorithm.eta: [0.1, 0.2, 0.4, 0.8]}
   ada: {label: Ada, algorithm: dpsgd, graph: ada}
   control: {label: Consensus control (ours), algorithm: dpsgd, graph: consensus_control}
+  attacked: {label: D-PSGD under attack, algorithm: "clipped_gossip:attackers=2,tau=inf", graph: torus}
+  clipped:
+    label: ClippedGossip under attack (ours)
+    algorithm: "clipped_gossip:attackers=2"
+    graph: torus
+    search: {algorithm.tau: [0.1, 0.3, 1]}
   allreduce_iid: {label: allreduce on IID data, algorithm: allreduce, data.dirichlet: null}
   dpsgd_iid: {label: D-PSGD on IID data, algorithm: dpsgd, graph: binary_tree, data.dirichlet: null}
   relay_iid: {label: RelaySGD on IID data, algorithm: relay_sgd, graph: binary_tree, data.dirichlet: null}

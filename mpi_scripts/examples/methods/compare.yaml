@@ -24,7 +24,7 @@ implementations:
     label: ClippedGossip under attack (ours)
     algorithm: "clipped_gossip:attackers=2"
     graph: torus
-    search: {algorithm.tau: [0.1, 0.3, 1]}
+    search: {algorithm.tau: [0.3, 1, 3]}
   allreduce_iid: {label: allreduce on IID data, algorithm: allreduce, data.dirichlet: null}
   dpsgd_iid: {label: D-PSGD on IID data, algorithm: dpsgd, graph: binary_tree, data.dirichlet: null}
   relay_iid: {label: RelaySGD on IID data, algorithm: relay_sgd, graph: binary_tree, data.dirichlet: null}

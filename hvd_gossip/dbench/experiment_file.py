@@ -126,9 +126,10 @@ def implementation(entry: str, values: Any) -> dict[str, Any]:
     values = as_mapping(entry, values)
     grid = {key: value for key, value in values.items() if key in GRID}
     options = train_options(entry, {key: value for key, value in values.items() if key not in OWN_ENTRIES})
-    if values.get("label") is not None:
+    # A key without a value is read as an empty mapping.
+    if values.get("label") not in (None, {}):
         options["label"] = read_label(f"{entry}.label", values["label"])
-    if values.get("search") is not None:
+    if values.get("search") not in (None, {}):
         options["search"] = read_search(f"{entry}.search", values["search"])
     try:
         return options | parse_values(ENTRY_TYPES, grid, max_items=MAX_RUNS)

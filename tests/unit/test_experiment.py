@@ -593,7 +593,7 @@ def test_a_search_needs_no_learning_rates_and_can_only_grow(tmp_path):
 @pytest.mark.parametrize(
     ("search", "message"),
     [
-        ({}, "expected options with lists"),
+        ({"algorithm": {}}, "expected options with lists"),
         ({"gamma": [0.1]}, "Write algorithm.gamma"),
         ({"algorithm.gamma": 0.1}, "must be a list"),
         ({"algorithm.gamma": [0.1, 0.1]}, "values must differ"),
@@ -607,6 +607,13 @@ def test_a_search_needs_no_learning_rates_and_can_only_grow(tmp_path):
 def test_a_wrong_search_is_refused(tmp_path, search, message):
     with pytest.raises(ValueError, match=message):
         searching(tmp_path, search)
+
+
+@pytest.mark.parametrize("entry", ["label", "search", "seeds", "scales", "learning_rates", "graph"])
+def test_an_empty_entry_of_an_implementation_selects_the_default(tmp_path, entry):
+    path = tmp_path / "file.yaml"
+    path.write_text(f"folder: {tmp_path / 'runs'}\nscales: [2]\nimplementations:\n  a:\n    {entry}:\n")
+    assert [spec.name for spec in run_specs(experiment_file.read(path))] == ["a-n2-s1", "a-n2-s2", "a-n2-s3"]
 
 
 @pytest.mark.parametrize("label", ["", "two\nlines", "x" * 81, ["list"], "C_complete"])

@@ -205,14 +205,16 @@ def report(arguments: Any) -> None:
             from hvd_gossip.utils.tables import print_table
 
         extension.load(arguments.extension)
-        found, missing = runs.read_all([Path(folder) for folder in arguments.runs])
+        folders = [Path(folder) for folder in arguments.runs]
+        found, missing = runs.read_all(folders)
+        failed = runs.failed_runs(folders)
         clock = {name: value for name, value in vars(arguments.clock).items() if value is not None}
         found, notes = modelled_time.on_machine(found, clock)
     # Runs of several tasks, or such as only try rates, have no answer, but a table.
     has_answer = len({run.config["task"] for run in found}) == 1 and not all(map(groups.is_tuning, found))
     choices = (arguments.target, arguments.margin, arguments.baseline)
     is_asked = arguments.out or any(choice is not None for choice in choices)
-    data = groups.gather(found, missing + notes, *choices) if has_answer or is_asked else None
+    data = groups.gather(found, missing + notes, *choices, failed) if has_answer or is_asked else None
     if data:
         terminal.print_answer(data)
     if not data or all(len(group.runs) == 1 for group in data.groups):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from hvd_gossip import tasks
-from hvd_gossip.dbench import estimate, experiment_file, tuning
+from hvd_gossip.dbench import estimate, experiment_file, failures, tuning
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, command, run_specs, runs_of
 from hvd_gossip.dbench.launch import (
     LaunchedCommand,
@@ -248,6 +248,7 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
                 result = f"DIVERGED, see {log_path(spec)}"
             elif status != 0 or not is_complete(spec.folder):
                 failed.append(spec)
+                failures.record(spec.folder, status)
                 result = f"FAILED with status {status}, see {log_path(spec)}"
             else:
                 result = "done"
@@ -321,4 +322,4 @@ def start_run(experiment: Experiment, spec: RunSpec, jobs: int) -> LaunchedComma
 
 def log_path(spec: RunSpec) -> Path:
     """Return the file for the output of a run, which lies beside its folder."""
-    return spec.folder.with_name(spec.name + ".log")
+    return failures.log_of(spec.folder)

@@ -15,7 +15,7 @@ import numpy as np
 
 from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.algorithms.registry import GOSSIP, MEAN, shown_name
-from hvd_gossip.dbench import experiment_file
+from hvd_gossip.dbench import experiment_file, failures
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.runs import conventions_of
 from hvd_gossip.train import config as configuration, norms
@@ -29,6 +29,7 @@ from hvd_gossip.utils.limits import RANGES, Replicas
 __all__ = [
     "Run",
     "data_differences",
+    "failed_runs",
     "has_diverged",
     "is_finished",
     "read",
@@ -323,8 +324,21 @@ def find(path: Path) -> list[Path]:
     return [] if path.is_file() else [path]
 
 
+def failed_runs(folders: Sequence[Path]) -> list[failures.Failure]:
+    """Return the runs in folders that have failed in an experiment, and have not been finished by hand since."""
+    found = []
+    for failure in failures.find(folders):
+        try:
+            is_open = not is_finished(failure.folder)
+        except ValueError:
+            is_open = True
+        if is_open:
+            found.append(failure)
+    return found
+
+
 def read_all(folders: Sequence[Path]) -> tuple[list[Run], list[str]]:
-    """Read run folders, and return the runs, and a sentence on each folder that was left out.
+    """Read run folders, and return the runs, and sentences on failed runs and on folders that were left out.
 
     Args:
         folders: run folders, and folders that hold such; files among them are ignored.
@@ -333,14 +347,19 @@ def read_all(folders: Sequence[Path]) -> tuple[list[Run], list[str]]:
         ValueError: no folder can be read.
     """
     runs, left_out = [], []
+    failed = failed_runs(folders)
+    # An experiment's folder is taken for a run while none of its runs has a folder.
+    explained = {path for failure in failed for path in (failure.folder, failure.folder.parent)}
     for folder in chain.from_iterable(map(find, folders)):
         try:
             runs.append(read(folder))
         except ValueError as error:
-            left_out.append(str(error))
+            if folder not in explained:
+                left_out.append(str(error))
+    reasons = failures.describe(failed)
     if not runs:
-        raise ValueError(f"no run can be read: {'; '.join(left_out) or 'expected run folders, got files'}")
-    return runs, [f"left out: {reason}" for reason in left_out]
+        raise ValueError(f"no run can be read: {'; '.join(reasons + left_out) or 'expected run folders, got files'}")
+    return runs, reasons + [f"left out: {reason}" for reason in left_out]
 
 
 def data_differences(runs: Sequence[Run]) -> list[str]:

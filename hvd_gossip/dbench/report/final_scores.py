@@ -11,7 +11,7 @@ import numpy as np
 from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step, format_bytes
 from hvd_gossip.dbench.report import conditions
 from hvd_gossip.dbench.report.groups import Group, ReportData, choice_of, peak_learning_rate
-from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, plus_minus, quoted
+from hvd_gossip.dbench.report.phrases import amount, effect_text, listed, names_of, plus_minus, quoted
 from hvd_gossip.dbench.report.summary import seeds
 from hvd_gossip.dbench.runs import Run, data_differences
 from hvd_gossip.dbench.seed_noise import Estimate
@@ -88,8 +88,12 @@ def ranked(data: ReportData, n: int) -> list[Group]:
 
 
 def sentences(data: ReportData) -> list[str]:
-    """Return a paragraph for each scale."""
-    return [paragraph(data, n) for n in data.scales]
+    """Return a paragraph for each scale, and one for each reason why implementations have failed."""
+    failed: dict[str, list[str]] = {}
+    for (name, n), reason in data.failed.items():
+        failed.setdefault(reason, []).append(f"{quoted(name)} with {counted(n)}")
+    reasons = [f"{listed(names)} failed: {reason}" for reason, names in failed.items()]
+    return [paragraph(data, n) for n in data.scales] + reasons
 
 
 def paragraph(data: ReportData, n: int) -> str:
@@ -98,7 +102,8 @@ def paragraph(data: ReportData, n: int) -> str:
     parts = [f"With {counted(n)}, {describe_best(data, complete)}", *describe_differences(data, n)]
     if diverged := [group for group in groups if group.has_diverged]:
         parts.append(f"{names_of(diverged)} diverged with at least one seed.")
-    if unfinished := [group for group in groups if group.unfinished and not group.has_diverged]:
+    running = [group for group in groups if group.key not in data.failed]
+    if unfinished := [group for group in running if group.unfinished and not group.has_diverged]:
         parts.append(f"Not finished, and not compared: {names_of(unfinished)}.")
     if len(complete) > 1:
         parts += conditions.describe(data, complete)
@@ -154,12 +159,25 @@ def describe_differences(data: ReportData, n: int) -> list[str]:
 
 
 def table(data: ReportData) -> Rows:
-    """Return a row of text for each group, at each scale the best first."""
+    """Return a row of text for each group, at each scale the best first and the failed ones last."""
     rows: Rows = []
-    for n in data.scales:
+    for n in all_scales(data):
         found = {comparison.group.key: comparison for comparison in comparisons(data, n)}
         rows += [row(data, group, found.get(group.key)) for group in ranked(data, n)]
-    return without_empty_columns(rows)
+        shown = {group.implementation for group in data.groups_at(n)}
+        for name in (name for name, scale in data.failed if scale == n and name not in shown):
+            rows.append({"implementation": name, "n": scale_cell(data, n), "verdict": "failed"})
+    columns = dict.fromkeys(max(rows, key=len), "")
+    return without_empty_columns([columns | cells for cells in rows])
+
+
+def all_scales(data: ReportData) -> list[int]:
+    """Return the scales of the report, and those at which all runs have failed."""
+    return sorted({*data.scales, *(n for _, n in data.failed)})
+
+
+def scale_cell(data: ReportData, n: int) -> int | str:
+    return n if len(all_scales(data)) > 1 else ""
 
 
 def row(data: ReportData, group: Group, comparison: Comparison | None) -> dict[str, object]:
@@ -169,9 +187,11 @@ def row(data: ReportData, group: Group, comparison: Comparison | None) -> dict[s
     verdict = "baseline" if group.implementation == data.baseline and len(data.groups) > 1 else ""
     if not group.has_results:
         verdict = "diverged" if group.has_diverged else "unfinished"
+    if group.key in data.failed:
+        verdict = "failed"
     return {
         "implementation": group.implementation,
-        "n": group.n if len(data.scales) > 1 else "",
+        "n": scale_cell(data, group.n),
         "seeds": seeds(group),
         f"final {run.metric_title}": "" if math.isnan(mean) else run.format(mean),
         "difference": plus_minus(run, comparison.difference) if comparison else "",

@@ -16,6 +16,7 @@ import numpy as np
 
 from hvd_gossip.algorithms.registry import shown_name
 from hvd_gossip.dbench import runs as run_folders
+from hvd_gossip.dbench.failures import Failure
 from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, data_differences, score, validation_score, version_labels
 from hvd_gossip.dbench.seed_noise import SeedNoise
@@ -145,6 +146,7 @@ class ReportData:
         target: the metric whose time is asked for, in the unit in which it is shown; None lets the report choose.
         margin: a difference that does not matter, likewise.
         chosen_baseline: the implementation that the others are compared with; None lets the report choose.
+        failures: the runs that have failed.
     """
 
     groups: list[Group]
@@ -153,6 +155,14 @@ class ReportData:
     target: float | None = None
     margin: float | None = None
     chosen_baseline: str | None = None
+    failures: Sequence[Failure] = ()
+
+    @cached_property
+    def failed(self) -> dict[Key, str]:
+        """The reason for each implementation and scale of which runs have failed and none is finished."""
+        finished = {group.key for group in self.groups if group.unfinished < len(group.runs)}
+        reasons = {(failure.implementation, failure.n): failure.reason for failure in self.failures}
+        return {key: reason for key, reason in reasons.items() if key not in finished}
 
     @property
     def baseline(self) -> str:
@@ -204,7 +214,7 @@ def load(paths: Sequence[Path]) -> ReportData:
     """
     runs, left_out = run_folders.read_all(paths)
     timed, notes = on_machine(runs, {})
-    return gather(timed, left_out + notes)
+    return gather(timed, left_out + notes, failures=run_folders.failed_runs(paths))
 
 
 def gather(
@@ -213,6 +223,7 @@ def gather(
     target: float | None = None,
     margin: float | None = None,
     baseline: str | None = None,
+    failures: Sequence[Failure] = (),
 ) -> ReportData:
     """Group runs.
 
@@ -222,6 +233,7 @@ def gather(
         target: a value of the metric as it is recorded, such as 0.86 for 86 %.
         margin: a difference of the metric as it is shown, such as 0.5 for half a point.
         baseline: the name of the implementation that the others are compared with.
+        failures: the runs that have failed.
 
     Raises:
         ValueError: the runs are of different tasks, none of them shows a result, the target is no fraction of 1, or
@@ -242,7 +254,8 @@ def gather(
     edges = edge_notes({(name, n): scores for (_, name, n), scores in tuning_scores(runs).items()})
     notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *edges]
     notes += describe_samples(results) + describe_graphs(groups) + describe_skew(groups)
-    return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin, baseline)
+    shown_target = None if target is None else runs[0].scaled(target)
+    return ReportData(groups, untuned, notes, shown_target, margin, baseline, failures)
 
 
 def group_runs(runs: list[Run]) -> list[Group]:

@@ -15,7 +15,7 @@ __all__ = ["print_answer"]
 def print_answer(data: ReportData) -> None:
     """Print the final scores, the papers' claims and the time to accuracy, in the order of the page."""
     print(*map(printable, final_scores.sentences(data)), sep="\n")
-    if len(data.runs) > 1:
+    if len(data.runs) > 1 or data.failed:
         print_table(terminal_table(final_scores.table(data), wrapped=["verdict"]))
         print(printable(final_scores.explanation(data)), end="\n\n")
     answers, shared = claims.with_shared_conditions(claims.answers(data))

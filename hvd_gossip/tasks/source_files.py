@@ -11,7 +11,7 @@ from typing import Any
 from hvd_gossip.tasks.user_module import import_root
 from hvd_gossip.utils.files import digest
 
-__all__ = ["SourceDigests", "changed_files", "source_digests"]
+__all__ = ["SourceDigests", "changed_files", "describe_nodes", "imported_files", "source_digests"]
 
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -53,7 +53,7 @@ def source_digests(task: Path) -> SourceDigests:
     return digests
 
 
-def describe_nodes(tree: ast.Module) -> Iterator[str]:
+def describe_nodes(tree: ast.AST) -> Iterator[str]:
     """Yield a line for each node and each field of a syntax tree, the same ones in every version of Python."""
     pending: list[object] = [tree]
     while pending:

@@ -154,7 +154,7 @@ def dbench(arguments: Any) -> None:
     path = papers.find(arguments.experiment)
     scales = parse_scales(arguments.scales or [])
     if arguments.copy is not None:
-        if arguments.dry_run or scales:
+        if arguments.dry_run or scales or arguments.repeat_outdated:
             raise ValueError("--copy runs nothing, so it cannot be combined with other options.")
         target = Path(arguments.copy).expanduser()
         papers.copy(path, target)
@@ -169,7 +169,7 @@ def dbench(arguments: Any) -> None:
     if arguments.dry_run:
         execute.dry_run(experiment)
         return
-    failed = execute.run(experiment, lambda text: print(text, flush=True))
+    failed = execute.run(experiment, lambda text: print(text, flush=True), arguments.repeat_outdated)
     print(printable(f"experiment folder: {experiment.path}"))
     if not experiment.tune_only:
         extension = f" --extension {shell_path(Path(experiment.extension))}" if experiment.extension else ""

@@ -284,6 +284,12 @@ def dbench_parser() -> Parser:
         action="extend",
         help="run only these scales of the experiment, for example 12 24; a later call can run others (default: all)",
     )
+    parser.add_option(
+        "--repeat_outdated",
+        action="store_true",
+        help="after an edit of the extension or of an implementation, move the runs that depend on it to the subfolder "
+        "outdated, and train them again (default: list them and stop)",
+    )
     parser.add_option("--copy", type=str | None, help="copy the experiment to this new file for editing, and exit")
     parser.add_option(
         "--dry_run",

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import shlex
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from hvd_gossip import tasks
-from hvd_gossip.dbench import estimate, experiment_file, failures, tuning
+from hvd_gossip.dbench import estimate, experiment_file, failures, outdated, tuning
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, command, run_specs, runs_of
 from hvd_gossip.dbench.launch import (
     LaunchedCommand,
@@ -22,7 +22,7 @@ from hvd_gossip.dbench.launch import (
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
 from hvd_gossip.tasks.source_files import source_digests
 from hvd_gossip.tasks.user_task import check_file
-from hvd_gossip.train import extension, setup
+from hvd_gossip.train import setup
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
@@ -38,7 +38,7 @@ from hvd_gossip.train.records.data_record import edited_files
 from hvd_gossip.train.records.merged import MERGED
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.plotting import counted
-from hvd_gossip.utils.terminal import duration
+from hvd_gossip.utils.terminal import duration, printable
 
 __all__ = ["dry_run", "run"]
 
@@ -63,24 +63,26 @@ class EndedRun(NamedTuple):
     running: dict[str, float]
 
 
-def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
+def run(experiment: Experiment, progress: Progress = print, repeats_outdated: bool = False) -> list[RunSpec]:
     """Run all unfinished runs of an experiment.
 
     Args:
         experiment: as `experiment_file.read` returns it.
         progress: called with a line before runs start, and with the time that is left when one of them ends.
+        repeats_outdated: whether to move runs aside that an edit has outdated, and to train them again.
 
     Returns:
         The runs that failed.
 
     Raises:
-        ValueError: data is missing, or the folder is in use by another job or holds another experiment.
+        ValueError: data is missing, or the folder is in use by another job, holds another experiment, or holds
+            outdated runs that shall not be repeated.
     """
     folder = experiment.path
     if is_simulated(experiment):
         prepare_simulations()
     check_inputs(experiment)
-    with lock(experiment, folder), exit_on_signals():
+    with lock(experiment, folder, progress, repeats_outdated), exit_on_signals():
         failed: list[RunSpec] = []
         # Results of runs that try rates call for further ones: beyond the edge of the grid, and then for all seeds.
         seen: set[tuple[Path, bool]] = set()
@@ -98,6 +100,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
             progress(note)
         try:
             check_code(experiment, run_specs(experiment))
+            check_current(experiment, outdated.find(experiment), progress)
         except ValueError as error:
             progress(f"warning: {error}")
         for note in data_notes(folder):
@@ -112,14 +115,15 @@ def check_inputs(experiment: Experiment) -> None:
         ValueError: data is missing, or the folder holds another experiment or runs with other code or data.
     """
     experiment_file.check_folder(experiment, experiment.path)
+    stale = {folder for entry in outdated.find(experiment) for folder in entry.folders}
     specs = {spec.implementation: spec for spec in run_specs(experiment)}
     by_data: dict[str, tuple[TrainConfig, list[Path]]] = {}
     for name, spec in specs.items():
         config = spec.config()
         key = repr((config.task, config.data.folder, folder_options(vars(config.data))))
         _, runs = by_data.setdefault(key, (config, []))
-        runs += filter(run_folder.has_begun, runs_of(experiment.path, name))
-    check_code(experiment, specs.values())
+        runs += [run for run in runs_of(experiment.path, name) if run not in stale and run_folder.has_begun(run)]
+    check_code(experiment, specs.values(), stale)
     for config, runs in by_data.values():
         check_data(tasks.load(config.task, config.data.folder, **folder_options(vars(config.data))), runs)
 
@@ -146,17 +150,24 @@ def check_data(task: tasks.Task, runs: Sequence[Path]) -> None:
             raise ValueError(describe_change(changed, run))
 
 
-def check_code(experiment: Experiment, specs: Iterable[RunSpec]) -> None:
-    """Check that these runs have the task files and the extension with which the experiment's runs were trained."""
+def check_code(experiment: Experiment, specs: Iterable[RunSpec], ignored: Collection[Path] = ()) -> None:
+    """Check that these runs have the task files with which the experiment's runs were trained, but for some."""
     names = {str(spec.options.get("task")) for spec in specs}
-    code = [("task", name, source_digests(check_file(name))) for name in sorted(names) if tasks.is_user_task(name)]
-    if experiment.extension is not None:
-        code.append(("extension", experiment.extension, source_digests(extension.check_file(experiment.extension))))
-    for entry, name, files in code:
+    for name in filter(tasks.is_user_task, sorted(names)):
+        files = source_digests(check_file(name))
         for run in begun_runs(experiment):
-            changed = edited_files(run, files, entry)
-            if changed and (entry == "extension" or run_folder.read_options(run).task == name):
+            changed = [] if run in ignored else edited_files(run, files)
+            if changed and run_folder.read_options(run).task == name:
                 raise ValueError(describe_change(changed, run))
+
+
+def check_current(experiment: Experiment, found: Sequence[outdated.Outdated], progress: Progress) -> None:
+    """List outdated runs and raise a ValueError, unless none of them has trained."""
+    trained = [entry for entry in found if entry.trained]
+    for line in (line for entry in trained for line in entry.describe()):
+        progress(printable(line))
+    if trained:
+        raise ValueError(outdated.refusal(experiment, [entry.implementation for entry in trained]))
 
 
 def describe_change(names: list[str], run: Path) -> str:
@@ -178,22 +189,29 @@ def data_notes(folder: Path) -> list[str]:
 
 
 def dry_run(experiment: Experiment) -> None:
-    """Print the commands of all unfinished runs, what they will take, and what they can show.
+    """Print outdated runs, the commands of the unfinished ones, what they will take, and what they can show.
 
     Args:
         experiment: as `experiment_file.read` returns it.
 
     Raises:
-        ValueError: the folder holds another experiment, or its code or data has changed since its first runs.
+        ValueError: the folder holds another experiment, or its task file or data has changed since its first runs.
     """
     experiment_file.check_folder(experiment, experiment.path)
+    found = [entry for entry in outdated.find(experiment) if entry.trained]
+    names = [entry.implementation for entry in found]
     unfinished = [spec for spec in tuning.current_specs(experiment) if not is_complete(spec.folder)]
+    unfinished = [spec for spec in unfinished if spec.implementation not in names]
     if begun_runs(experiment):
         check_inputs(experiment)
+    for line in (line for entry in found for line in entry.describe()):
+        print(printable(f"# {line}"))
+    if found:
+        print(printable(f"# {outdated.refusal(experiment, names)}"))
     for spec in unfinished:
         print(shlex.join(command(experiment, spec)))
     if not unfinished:
-        print("# all runs are finished")
+        print("# all other runs are finished" if found else "# all runs are finished")
         return
     still_open = [key for key, found in tuning.searches(experiment).items() if not found.scores]
     if still_open and experiment.extend_rates:
@@ -212,17 +230,29 @@ def dry_run(experiment: Experiment) -> None:
         print(f"# {estimate.visible_differences(experiment)}")
 
 
-def lock(experiment: Experiment, folder: Path) -> IO[str]:
-    """Lock the folder of an experiment and save the experiment in it; the lock lasts until the file is closed.
+def lock(experiment: Experiment, folder: Path, progress: Progress = print, repeats_outdated: bool = False) -> IO[str]:
+    """Lock the folder of an experiment, move outdated runs aside, and save the experiment in it.
+
+    The lock lasts until the file is closed. Runs without any result are moved even without `repeats_outdated`.
 
     Raises:
-        ValueError: the folder cannot be used, is in use by another job, or holds another experiment.
+        ValueError: the folder cannot be used, is in use by another job, or holds another experiment or outdated runs.
     """
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        file = run_folder.lock(folder)
-        experiment_file.check_folder(experiment, folder)
-        experiment_file.save(experiment, folder)
+        with contextlib.ExitStack() as stack:
+            folder.mkdir(parents=True, exist_ok=True)
+            file = stack.enter_context(run_folder.lock(folder))
+            experiment_file.check_folder(experiment, folder)
+            found = outdated.find(experiment)
+            if not repeats_outdated:
+                check_current(experiment, found, progress)
+            if found:
+                for line in (line for entry in found for line in entry.describe()):
+                    progress(printable(line))
+                progress(printable(f"moved the outdated runs to {outdated.move(experiment, found)}"))
+            experiment_file.save(experiment, folder)
+            outdated.record_versions(experiment)
+            stack.pop_all()
     except OSError as error:
         raise ValueError(f"the experiment's folder {folder} cannot be used: {error}") from error
     return file
@@ -290,6 +320,7 @@ def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[E
             while waiting and len(running) < jobs:
                 spec = waiting.pop(0)
                 check_code(experiment, [spec])
+                outdated.prepare_start(experiment, spec)
                 running.append((spec, start_run(experiment, spec, jobs), time.monotonic()))
             time.sleep(POLL_SECONDS)
             for entry in [entry for entry in running if entry[1].poll() is not None]:

@@ -24,7 +24,7 @@ from hvd_gossip.algorithms.method_choice import Request, choose_method
 from hvd_gossip.dbench import budgets
 from hvd_gossip.dbench.settings import SEPARATOR, Setting, combinations, setting_in, setting_text, with_setting
 from hvd_gossip.graphs.registry import AUTO
-from hvd_gossip.migrations.experiments import default_algorithm, experiment_layout
+from hvd_gossip.migrations.experiments import default_algorithm, experiment_layout, lacks_default
 from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
@@ -41,6 +41,8 @@ __all__ = [
     "RunSpec",
     "command",
     "completed",
+    "forget_runs",
+    "name_pattern",
     "run_spec",
     "run_specs",
     "runs_of",
@@ -311,14 +313,25 @@ def ada_rule_of(folder: Path) -> AdaRule | None:
     return stored_rule(folder)
 
 
+def forget_runs() -> None:
+    """Forget what has been read from run folders, after some of them have been moved."""
+    for cached in (algorithm_of, ada_rule_of, lacks_default):
+        cached.cache_clear()
+
+
 def run_with_sparse_ada(parent: Path, name: str) -> Path | None:
     """Return the folder of a run of an implementation whose Ada has begun without a dense start, if there is one."""
     return next((folder for folder in runs_of(parent, name) if (rule := ada_rule_of(folder)) and not rule.k0), None)
 
 
+def name_pattern(name: str, n: int | None = None) -> str:
+    """Return a regular expression for the names of an implementation's runs, at one scale or at all."""
+    return rf"{re.escape(name)}-n{n or '[0-9]+'}-s[0-9]+(-l?r[-+.e0-9]+)?({SEPARATOR}.+|-tuning)?"
+
+
 def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:
     """Return the folders of an implementation's runs that have begun, at one scale or at all."""
-    pattern = re.compile(rf"{re.escape(name)}-n{n or '[0-9]+'}-s[0-9]+(-l?r[-+.e0-9]+)?({SEPARATOR}.+|-tuning)?")
+    pattern = re.compile(name_pattern(name, n))
     folders = (path.parent for path in sorted(parent.glob(f"{name}-n*/{run_folder.CONFIG}")))
     return [folder for folder in folders if pattern.fullmatch(folder.name)]
 

@@ -29,7 +29,20 @@ from hvd_gossip.utils.spec_string import convert
 from hvd_gossip.utils.terminal import shell_path
 from hvd_gossip.utils.yaml_files import read_mapping, read_stored
 
-__all__ = ["Outline", "check_folder", "outline", "previews_extension", "read", "save", "without_resources"]
+__all__ = [
+    "Outline",
+    "changes",
+    "check_folder",
+    "copy_path",
+    "entries",
+    "outline",
+    "previews_extension",
+    "read",
+    "read_copy",
+    "save",
+    "without_resources",
+    "write_copy",
+]
 
 ENTRY_TYPES = option_types(Experiment)
 MAX_LABEL_LENGTH = 80
@@ -285,7 +298,12 @@ def save(experiment: Experiment, folder: Path) -> None:
         values["launch"] = experiment.launch
         if values == old:
             return
-    write(copy_path(folder), yaml.safe_dump(values, sort_keys=False).encode())
+    write_copy(values, copy_path(folder))
+
+
+def write_copy(values: dict[str, Any], path: Path) -> None:
+    """Write the `entries` of an experiment to a file."""
+    write(path, yaml.safe_dump(values, sort_keys=False).encode())
 
 
 def read_copy(folder: Path) -> Experiment | None:
@@ -304,6 +322,8 @@ def read_copy(folder: Path) -> Experiment | None:
 def check_folder(experiment: Experiment, folder: Path) -> None:
     """Check that the runs in a folder are comparable with those of an experiment, which may have further ones.
 
+    An edit of one implementation is no conflict. `changes` finds those.
+
     Raises:
         ValueError: they are not; the message names what differs.
     """
@@ -313,7 +333,7 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
     differing = conflicts(explicit_entries(entries(saved)), explicit_entries(entries(experiment)), folder)
     if not differing:
         return
-    advice = "An existing experiment can only be extended with more seeds, scales, implementations and values to try."
+    advice = "In an existing experiment, you can only edit implementations, and add seeds, scales and values to try."
     if has_runs(folder):
         advice += f" To resume its runs, use: hvd-gossip dbench {shell_path(copy_path(folder))}"
     raise ValueError(
@@ -338,19 +358,30 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
     }
     shared = tuning_conflicts(old, new, folder)
     found |= dict.fromkeys(shared, True)
+    edited = old | {"implementations": new["implementations"]}
     for name in sorted(old["implementations"].keys() & new["implementations"].keys()):
-        own = tuning_conflicts(entries_for(old, name), entries_for(new, name), folder)
+        own = tuning_conflicts(entries_for(edited, name), entries_for(new, name), folder)
         found |= {f"{what} ({name})": True for what in own if what not in shared}
-    pairs = {"options": (old["options"], new["options"])} | {
-        f"the options of {name}": (options, new["implementations"].get(name, options))
-        for name, options in old["implementations"].items()
-    }
-    return [what for what, differs in found.items() if differs] + [
-        f"{what} ({name}: {was.get(name)}, now {given.get(name)})"
-        for what, (was, given) in pairs.items()
-        for name in {**was, **given}
-        if was.get(name) != given.get(name) and name not in OWN_ENTRIES
-    ]
+    options = [f"options ({text})" for text in changed_options(old["options"], new["options"])]
+    return [what for what, differs in found.items() if differs] + options
+
+
+def changed_options(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+    """Return in words the options of runs that differ."""
+    names = [name for name in old | new if name not in OWN_ENTRIES and old.get(name) != new.get(name)]
+    return [f"{name}: {old.get(name)}, now {new.get(name)}" for name in names]
+
+
+def changes(saved: Experiment, experiment: Experiment) -> dict[str, tuple[list[str], list[str]]]:
+    """Return in words how the options and the tuning have changed, for each implementation of both experiments."""
+    old = explicit_entries(entries(saved))
+    new = explicit_entries(entries(experiment))
+    found = {}
+    for name in old["implementations"].keys() & new["implementations"].keys():
+        options = [values["options"] | values["implementations"][name] for values in (old, new)]
+        tuning = tuning_conflicts(entries_for(old, name), entries_for(new, name), experiment.path)
+        found[name] = changed_options(*options), tuning
+    return found
 
 
 def without_resources(launch: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ import numpy as np
 
 from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.algorithms.registry import GOSSIP, MEAN, shown_name
-from hvd_gossip.dbench import experiment_file, failures
+from hvd_gossip.dbench import experiment_file, failures, versions
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.migrations.runs import conventions_of
 from hvd_gossip.train import config as configuration, norms
@@ -23,7 +22,6 @@ from hvd_gossip.train.norms import Norms
 from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checksums import Checksums, changed_data, checksums_in, describe_changes
 from hvd_gossip.train.records.run_folder import MethodTraits
-from hvd_gossip.utils.files import digest
 from hvd_gossip.utils.limits import RANGES, Replicas
 
 __all__ = [
@@ -145,6 +143,16 @@ class Run:
     def checksums(self) -> Checksums:
         """The checksums of the code and the data of the newest epochs."""
         return checksums_in(self.info, self.folder)
+
+    @cached_property
+    def extension_version(self) -> str:
+        """A checksum of the part of its extension that it uses, or of the whole if its experiment does not tell."""
+        whole = versions.checksum_of(self.checksums.code["extension"])
+        try:
+            version = versions.read(self.folder.parent).get(self.implementation or "")
+        except ValueError:
+            return whole
+        return version.code if version and whole in version.extensions else whole
 
     @property
     def has_four_bits(self) -> bool:
@@ -366,9 +374,9 @@ def data_differences(runs: Sequence[Run]) -> list[str]:
     """Return a sentence for each task whose runs should have had the same data and code, and for each mixed run."""
     sentences = [describe_data(kinds) for kinds in data_versions(runs)]
     for entry in ("task", "extension"):
-        for versions in code_versions(runs, entry):
-            places = [f"code {code} in {members[0].folder}" for code, members in versions.items()]
-            name = next(iter(versions.values()))[0].config.get(entry)
+        for by_code in code_versions(runs, entry):
+            places = [f"code {code} in {members[0].folder}" for code, members in by_code.items()]
+            name = next(iter(by_code.values()))[0].config.get(entry)
             sentences.append(
                 f"{'the extension ' * (entry == 'extension')}{name} has changed between the runs, so their results are "
                 f"not comparable: {'; '.join(places[:MAX_NAMED])}"
@@ -377,13 +385,13 @@ def data_differences(runs: Sequence[Run]) -> list[str]:
 
 
 def version_labels(runs: Sequence[Run]) -> list[str]:
-    """Return for each run what tells it from those with another task file or other data, such as " (data 2)"."""
+    """Return for each run what tells it from those with other code or data, such as " (data 2)"."""
     labels = {run.folder: " (changed during the run)" * bool(run.checksums.changes) for run in runs}
     is_mixed = len({run.has_partial_steps for run in runs if run.config.get("data", {}).get("dirichlet")}) > 1
     for run in runs:
         labels[run.folder] += " (partial steps)" * (is_mixed and run.has_partial_steps)
-    for versions in code_versions(runs, "task"):
-        for code, members in versions.items():
+    for by_code in code_versions(runs, "task") + code_versions(runs, "extension"):
+        for code, members in by_code.items():
             for run in members:
                 labels[run.folder] += f" (code {code})"
     for kinds in data_versions(runs):
@@ -397,10 +405,14 @@ def code_versions(runs: Sequence[Run], entry: str) -> list[dict[str, list[Run]]]
     """Return the runs by a short checksum of their code, for each "task" or "extension" that has several."""
     comparable: dict[tuple[str | None, ...], dict[str, list[Run]]] = {}
     for run in runs:
-        if files := run.checksums.code[entry]:
-            versions = comparable.setdefault((run.config.get(entry), run.checksums.python), {})
-            versions.setdefault(digest(json.dumps(files, sort_keys=True).encode())[:6], []).append(run)
-    return [versions for versions in comparable.values() if len(versions) > 1]
+        if not run.checksums.code[entry]:
+            continue
+        # The implementations of an experiment use different parts of its extension.
+        user = run.experiment_label if entry == "extension" else None
+        code = run.extension_version if entry == "extension" else versions.checksum_of(run.checksums.code[entry])
+        by_code = comparable.setdefault((run.config.get(entry), run.checksums.python, user), {})
+        by_code.setdefault(code[:6], []).append(run)
+    return [by_code for by_code in comparable.values() if len(by_code) > 1]
 
 
 def data_versions(runs: Sequence[Run]) -> list[list[list[Run]]]:

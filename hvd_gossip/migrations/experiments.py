@@ -7,7 +7,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-__all__ = ["OLD_TUNING", "default_algorithm", "experiment_layout", "explicit_entries"]
+__all__ = ["OLD_TUNING", "default_algorithm", "experiment_layout", "explicit_entries", "lacks_default"]
 
 OLD_TUNING: Final = "metric"
 """What experiments chose learning rates by before they said so."""

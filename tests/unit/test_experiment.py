@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from hvd_gossip.dbench import execute, experiment_file
+from hvd_gossip.dbench import execute, experiment_file, outdated
 from hvd_gossip.dbench.experiment import command, run_specs
 from hvd_gossip.dbench.tuning import current_specs, edge_notes, searches
 from hvd_gossip.train import adaptive_graph
@@ -407,7 +407,8 @@ def test_an_experiment_grows_and_its_finished_runs_count(tmp_path):
 @pytest.mark.parametrize(
     ("before", "changes", "what"),
     [
-        ({}, {"implementations": {"D_ring": {"graph": "complete"}}}, "the options of D_ring"),
+        ({}, {"options": {"epochs": 3}}, "options .epochs"),
+        ({"implementations": {"a": {"learning_rates": [0.1, 0.2]}}}, {"seeds": [2, 1]}, "the first seed.* .a."),
         ({}, {"learning_rates": [0.1]}, "learning_rates"),
         ({"learning_rates": [0.1, 0.2]}, {"learning_rates": [0.1, 0.4]}, "learning_rates"),
         ({"learning_rates": [0.1, 0.2]}, {"seeds": [2, 1]}, "the first seed"),
@@ -511,15 +512,16 @@ def test_a_bad_list_of_an_implementation_is_named(tmp_path, own, message):
         experiment_file.read(written(tmp_path, implementations={"D_ring": own}))
 
 
-def test_the_lists_of_an_implementation_can_grow_but_its_rate_cannot_change(tmp_path):
+def test_the_lists_of_an_implementation_can_grow_but_another_rate_outdates_its_runs(tmp_path):
     def begin(**own):
         experiment = experiment_file.read(written(tmp_path, implementations={"D_ring": own}))
         execute.lock(experiment, tmp_path / "runs").close()
+        return experiment
 
-    begin(seeds=[1], learning_rates=[0.1])
+    pretend(run_specs(begin(seeds=[1], learning_rates=[0.1]))[0])
     begin(seeds=[1, 2], scales=[8], learning_rates=[0.1])
     for rates in ([0.2], None):
-        with pytest.raises(ValueError, match=r"differs in learning_rates \(D_ring\)"):
+        with pytest.raises(ValueError, match="Runs of D_ring are outdated"):
             begin(learning_rates=rates)
 
 
@@ -579,15 +581,16 @@ def test_options_and_rates_are_searched_together(tmp_path):
     assert len(notes) == 2 and "the best gamma, 0.4, is the highest" in notes[0]
 
 
-def test_a_search_needs_no_learning_rates_and_can_only_grow(tmp_path):
+def test_a_search_needs_no_learning_rates_and_keeps_the_values_that_remain(tmp_path):
     experiment = searching(tmp_path, {"algorithm.gamma": [0.1, 0.4]})
     execute.lock(experiment, tmp_path / "runs").close()
     for spec in current_specs(experiment):
         pretend(spec, loss=spec.setting[0][1])
     assert current_specs(experiment)[-1].name == "choco-n4-s3@gamma=0.1"
-    experiment_file.check_folder(searching(tmp_path, {"algorithm.gamma": [0.05, 0.1, 0.4]}), tmp_path / "runs")
-    with pytest.raises(ValueError, match=r"differs in search \(choco\)"):
-        experiment_file.check_folder(searching(tmp_path, {"algorithm.gamma": [0.05, 0.1]}), tmp_path / "runs")
+    pretend(current_specs(experiment)[-1])
+    assert outdated.find(searching(tmp_path, {"algorithm.gamma": [0.05, 0.1, 0.4]})) == []
+    (found,) = outdated.find(searching(tmp_path, {"algorithm.gamma": [0.05, 0.1]}))
+    assert [folder.name for folder in found.folders] == ["choco-n4-s1@gamma=0.4-tuning", "choco-n4-s3@gamma=0.1"]
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """A file of the user registers names for train, simulate and dbench. Dry runs and reports do not execute it."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -7,8 +8,9 @@ import pytest
 import yaml
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.dbench import execute, runs
+from hvd_gossip.dbench import execute, experiment_file, outdated, runs
 from hvd_gossip.dbench.experiment import to_arguments
+from hvd_gossip.dbench.report import groups
 from hvd_gossip.train import extension
 
 EXTENSION = """
@@ -95,17 +97,79 @@ def test_a_dry_run_executes_only_the_extension_that_the_experiment_has_begun_wit
     assert "# 2 runs take roughly" in capsys.readouterr().out
 
 
+def files_of(pattern):
+    return {path: path.read_bytes() for path in Path("runs").glob(pattern) if path.is_file()}
+
+
+def revise():
+    Path("own_names.py").write_text(EXTENSION.replace("mixer.mix(x)", "mixer.mix(x); mixer.mix(x)"))
+
+
+def implementations_in(*folders):
+    data = groups.load([Path(folder) for folder in folders])
+    assert not any("has changed" in note for note in data.missing)
+    return [(group.implementation, len(group.runs)) for group in data.groups]
+
+
 @pytest.mark.slow
-def test_an_experiment_stops_after_an_edit_of_the_code(capsys):
+def test_a_revised_method_is_repeated_on_request_and_the_baseline_is_kept(capsys):
     dbench()
-    Path("own_names.py").write_text(EXTENSION + "# Comments do not count.")
-    dbench(seeds=[1, 2])
-    edit()
-    for words in (["--dry_run"], []):
-        with pytest.raises(SystemExit):
-            dbench(*words, seeds=[1, 2, 3])
-        assert "own_names.py has changed since runs/own-n4-s1 was trained" in capsys.readouterr().err
-    assert not list(Path("runs").glob("*-s3"))
+    before = files_of("**/*")
+    revise()
+    dbench("--dry_run")
+    assert "#   runs/own-n4-s1\n" in capsys.readouterr().out
+    with pytest.raises(SystemExit, match="2"):
+        dbench()
+    printed = capsys.readouterr()
+    assert printed.out.splitlines()[1:] == ["  runs/own-n4-s1"] and "--repeat_outdated" in printed.err
+    assert files_of("**/*") == before
+    dbench("--repeat_outdated", seeds=[1, 2])
+    for path, content in before.items():
+        if path.parts[1].startswith("own"):
+            assert Path("runs/outdated/1", *path.parts[1:]).read_bytes() == content
+        elif path.parts[1].startswith("ring"):
+            assert path.read_bytes() == content
+    assert implementations_in("runs") == [("own", 2), ("ring", 2)]
+    assert ("own (outdated 1)", 1) in implementations_in("runs", "runs/outdated/1")
+    Path("runs/outdated/1/own-n4-s1").rename("runs/own-n4-s1-copy")
+    assert len(groups.load([Path("runs")]).groups) == 3
+
+
+@pytest.mark.slow
+def test_an_interrupted_run_resumes_after_an_edit_of_code_that_it_does_not_use():
+    changes = {"implementations": {"ring": {"graph": "ring"}}, "options": SMALL | {"epochs": 2}}
+    dbench(**changes)
+    shutil.rmtree("runs/ring-n4-s1/checkpoints/epoch_00002")
+    records = Path("runs/ring-n4-s1/metrics.jsonl")
+    records.write_text(records.read_text().splitlines(keepends=True)[0])
+    revise()
+    dbench(**changes)
+    assert runs.is_finished(records.parent) and implementations_in("runs") == [("ring", 1)]
+
+
+@pytest.mark.slow
+def test_an_edit_while_the_experiment_runs_stops_it_before_versions_are_mixed(monkeypatch, capsys):
+    start_run = execute.start_run
+
+    def start_and_edit(*arguments):
+        started = start_run(*arguments)
+        revise()
+        return started
+
+    monkeypatch.setattr(execute, "start_run", start_and_edit)
+    with pytest.raises(SystemExit, match="2"):
+        dbench(seeds=[1, 2])
+    assert "own_names.py has changed. Runs of own are outdated" in capsys.readouterr().err
+    assert not Path("runs/own-n4-s2").exists()
+
+
+@pytest.mark.slow
+def test_a_folder_without_versions_keeps_its_baseline_and_all_runs_of_unedited_code():
+    dbench()
+    Path("runs/versions.json").unlink()
+    assert outdated.find(experiment_file.read(Path("file.yaml"))) == []
+    revise()
+    assert [entry.implementation for entry in outdated.find(experiment_file.read(Path("file.yaml")))] == ["own"]
 
 
 @pytest.mark.slow

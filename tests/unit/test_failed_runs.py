@@ -7,7 +7,9 @@ from hvd_gossip.dbench import failures
 from hvd_gossip.dbench.report import final_scores, groups, page
 
 COMMAND = "$ hvd-gossip simulate -n 4 --run runs/x --progress none\n"
-TRACEBACK = 'Traceback (most recent call last):\n  File "m.py", line 7\n    raise TypeError("my bug")\nTypeError: my bug\n'
+TRACEBACK = (
+    'Traceback (most recent call last):\n  File "m.py", line 7\n    raise TypeError("my bug")\nTypeError: my bug\n'
+)
 DASHES = "-" * 70 + "\n"
 
 

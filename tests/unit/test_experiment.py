@@ -124,6 +124,7 @@ def time_estimates(monkeypatch, experiment, ended_runs):
             yield ended
 
     monkeypatch.setattr(execute, "run_at_once", run_at_once)
+    experiment.path.mkdir(exist_ok=True)
     lines = []
     execute.run_all(experiment, run_specs(experiment), lines.append)
     return [line.rpartition(" in ")[2] for line in lines[1:]]

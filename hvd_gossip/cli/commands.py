@@ -219,7 +219,7 @@ def report(arguments: Any) -> None:
         terminal.print_answer(data)
     if not data or all(len(group.runs) == 1 for group in data.groups):
         print_table(compare.table(found))
-    for text in data.missing if data else missing + notes + runs.data_differences(found):
+    for text in data.missing if data else groups.merged(missing + notes + runs.data_differences(found), found):
         print(printable(f"hvd-gossip: {text}"), file=sys.stderr)
     if data and arguments.out:
         with status("writing the page") as progress:

@@ -24,6 +24,8 @@ __all__ = [
     "searches",
 ]
 
+LEARNING_RATE = "learning rate"
+
 
 def local_search[T](
     first: Iterable[T],
@@ -83,6 +85,15 @@ class Search(NamedTuple):
         """The run with the best score."""
         chosen = best_choice(self.scores)
         return next(spec for spec in self.specs if choice_of(spec) == chosen)
+
+
+class Edge(NamedTuple):
+    """A best value that is the "lowest" or the "highest" one of its search, and what to do about it."""
+
+    option: str
+    value: str
+    side: str
+    advice: str
 
 
 def choice_of(spec: RunSpec) -> Choice:
@@ -162,29 +173,43 @@ def describe(name: str, n: int, found: Search) -> str:
     return f"{start} (validation loss {', '.join(f'{loss:.4g} at {choice}' for choice, loss in losses)})"
 
 
-def edge_notes(scores: Mapping[tuple[str, int], Mapping[Choice, float]]) -> list[str]:
-    """Return a warning for each best rate or value that is on the boundary of its grid, given the scores."""
-    scales: dict[tuple[str, str], list[int]] = {}
+def edge_notes(
+    scores: Mapping[tuple[str, int], Mapping[Choice, float]], peaks: Mapping[tuple[str, int], float] | None = None
+) -> list[str]:
+    """Return warnings about best rates and values that are on the boundary of their grid, equal ones in one line.
+
+    Args:
+        scores: of each choice, by implementation and scale.
+        peaks: the peak learning rates of the best choices, if a table shows these.
+    """
+    scales: dict[tuple[str, Edge], list[int]] = {}
     for (name, n), of_choices in sorted(scores.items()):
-        for text in edges_of(of_choices) if of_choices else ():
-            scales.setdefault((name, text), []).append(n)
-    return [f"{name} at n = {', '.join(map(str, ns))}: the best {text}." for (name, text), ns in scales.items()]
+        for edge in edges_of(of_choices) if of_choices else ():
+            scales.setdefault((name, edge), []).append(n)
+    names: dict[str, list[str]] = {}
+    for (name, edge), ns in scales.items():
+        what = f"{edge.option}, {edge.value}"
+        shown = [f"{peaks[name, n]:.3g}" for n in ns if peaks and (name, n) in peaks]
+        if edge.option == LEARNING_RATE and len(shown) == len(ns) and set(shown) != {edge.value}:
+            what = f"peak {edge.option}, {', '.join(shown)} (from {edge.value} in learning_rates)"
+        text = f"at n = {', '.join(map(str, ns))}: the best {what}, is the {edge.side} that was tried. {edge.advice}."
+        names.setdefault(text, []).append(name)
+    return [f"{', '.join(alike)} {text}" for text, alike in names.items()]
 
 
-def edges_of(scores: Mapping[Choice, float]) -> Iterator[str]:
-    """Yield the ends of the sentences of `edge_notes`."""
+def edges_of(scores: Mapping[Choice, float]) -> Iterator[Edge]:
+    """Yield the options whose best value is the lowest or the highest of a search."""
     best = best_choice(scores)
     if further := rate_beyond(scores):
         side = "highest" if further > best.rate else "lowest"
-        advice = f"Add {further:g} to learning_rates or increase extend_rates"
-        yield f"learning rate, {best.rate:g}, is the {side} that was tried. {advice}"
+        yield Edge(LEARNING_RATE, f"{best.rate:g}", side, f"Add {further:g} to learning_rates or increase extend_rates")
     for pair, *tried in zip(*(choice.setting.split(",") for choice in (best, *scores)), strict=False):
         name, _, text = pair.partition("=")
         values = {convert(other.partition("=")[2]) for other in tried}
         numbers = sorted(value for value in values if type(value) in (int, float))
         if len(numbers) > 1 and convert(text) in (numbers[0], numbers[-1]):
             side = "lowest" if convert(text) == numbers[0] else "highest"
-            yield f"{name}, {text}, is the {side} that was tried. Add values to its search if it allows more"
+            yield Edge(name, text, side, "Add values to its search if it allows more")
 
 
 def current_specs(experiment: Experiment) -> list[RunSpec]:

@@ -38,6 +38,7 @@ __all__ = [
     "is_tuning",
     "learning_rate",
     "load",
+    "merged",
     "peak_learning_rate",
 ]
 
@@ -251,11 +252,12 @@ def gather(
     baseline = {group.runs[0].implementation: group.implementation for group in groups}.get(baseline or "", baseline)
     if baseline not in (None, *names):
         raise ValueError(f"--baseline must be one of {', '.join(map(repr, names))}, but got {baseline!r}")
-    edges = edge_notes({(name, n): scores for (_, name, n), scores in tuning_scores(runs).items()})
+    peaks = {group.key: peak for group in groups if (peak := peak_learning_rate(group.runs[0]))}
+    edges = edge_notes({(name, n): scores for (_, name, n), scores in tuning_scores(runs).items()}, peaks)
     notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *edges]
     notes += describe_samples(results) + describe_graphs(groups) + describe_skew(groups)
     shown_target = None if target is None else runs[0].scaled(target)
-    return ReportData(groups, untuned, notes, shown_target, margin, baseline, failures)
+    return ReportData(groups, untuned, merged(notes, runs), shown_target, margin, baseline, failures)
 
 
 def group_runs(runs: list[Run]) -> list[Group]:
@@ -312,6 +314,19 @@ def find_gaps(groups: list[Group]) -> list[str]:
     if single := [f"{group.implementation} at n = {group.n}" for group in groups if len(group.runs) == 1]:
         messages.append(f"only one seed, so differences may be due to chance: {first_few(single)}")
     return messages
+
+
+def merged(notes: Sequence[str], runs: Sequence[Run]) -> list[str]:
+    """Return notes without repetitions, with one line for those that say the same of several folders or methods."""
+    names = {name for run in runs for name in (run.experiment_label, run.label, run.config["algorithm"])}
+    subjects: dict[tuple[str, str], list[str]] = {}
+    for note in dict.fromkeys(notes):
+        match = re.fullmatch("(left out: |)(.+?): (.+)", note)
+        if match and (match[2] in names or Path(match[2]).is_dir()):
+            subjects.setdefault((match[1], f": {match[3]}"), []).append(match[2])
+        else:
+            subjects[note, ""] = []
+    return [start + first_few(alike) + end for (start, end), alike in subjects.items()]
 
 
 def first_few(names: list[str]) -> str:

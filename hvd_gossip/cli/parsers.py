@@ -314,7 +314,12 @@ def report_parser() -> Parser:
         help="write report.html to this folder, with tables and plots by implementation, scale and seed, which are "
         "also saved as CSV, LaTeX and PNG files",
     )
-    parser.add_option("--format", choices=FORMATS, default="png", help="additional format for the plots in --out")
+    parser.add_option(
+        "--format",
+        choices=FORMATS,
+        default="png",
+        help="additional format for the plots in --out, each of which is then also written alone, one column wide",
+    )
     parser.add_option(
         "--baseline",
         type=str,

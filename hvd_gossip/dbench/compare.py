@@ -20,6 +20,7 @@ from hvd_gossip.utils.plotting import (
     legend,
     new_figure,
     save,
+    spans_decades,
     whole_ticks,
 )
 from hvd_gossip.utils.tables import terminal_table
@@ -161,9 +162,11 @@ def draw_panels(axes: Any, runs: list[Run], names: list[str], x: str) -> None:
             if logarithmic and (values[shown] > 0).any():
                 axis.set_yscale("log")
         if logarithmic or not any(run.higher_is_better for run in runs):
-            leave_out_explosions([axis])
+            leave_out_explosions(axis)
+        if x != "epoch" and spans_decades(run.values(x)[-1] for run in runs):
+            axis.set_xscale("log")
         axis.set_title(title.format(metric))
-        label_axis(axis, "", x.replace("modelled_seconds", "modelled time (s)"))
+        label_axis(axis, "", x.replace("modelled_seconds", "modeled time (s)"))
 
 
 def positive(values: np.ndarray) -> np.ndarray:

@@ -25,6 +25,7 @@ from hvd_gossip.train.records.run_folder import MethodTraits
 from hvd_gossip.utils.limits import RANGES, Replicas
 
 __all__ = [
+    "METHOD_PREFIX",
     "Run",
     "data_differences",
     "failed_runs",
@@ -47,6 +48,8 @@ REQUIRED_OPTIONS = {
     "epochs": int,
 }
 """Options that a comparison needs, with their types."""
+METHOD_PREFIX = "method/"
+"""Precedes the name of a method's own quantity in a record."""
 MAX_NAMED = 4
 MAX_COUNT = 10**18
 """The limit on the integers, bytes and seconds in a record."""
@@ -470,6 +473,8 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
             wrong.append(name)
     if has_replicas and not isinstance(record.get(f"{metric}_replicas"), list):
         wrong.append(f"{metric}_replicas")
+    own = (name for name in record if name.startswith(METHOD_PREFIX))
+    wrong += [name for name in own if not isinstance(record[name], int | float | None)]
     wrong += [name for name, value in record.items() if name not in wrong and has_huge_integer(value)]
     if wrong:
         raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or out of range")

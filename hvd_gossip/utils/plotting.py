@@ -1,6 +1,7 @@
 """The plotter of all commands and of the report: figures, curves, legends and their files.
 
-Names are drawn as they are, although matplotlib reads `$…$` as a formula and leaves `_name` out of legends.
+Names are drawn as they are, but for simple `formulas`, although matplotlib reads any `$…$` as a formula and leaves
+`_name` out of legends.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ import io
 import math
 import os
 import re
-from collections.abc import Sequence
+import statistics
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hvd_gossip.utils import formulas
 from hvd_gossip.utils.terminal import printable
 
 if TYPE_CHECKING:
@@ -37,10 +40,13 @@ __all__ = [
     "leave_out_explosions",
     "legend",
     "new_figure",
+    "plain_log_ticks",
     "save",
+    "spans_decades",
     "style",
     "to_image",
     "whole_ticks",
+    "zoom_to_results",
 ]
 
 COLORS = (
@@ -54,7 +60,8 @@ LINES = ("-", "--", ":", "-.")
 AXES_WIDTH = 3.8
 AXES_HEIGHT = 2.5
 BELOW = 0.5
-"""Inches: the size of one plot of a grid, and the space for its horizontal labels."""
+LEFT = 0.9
+"""Inches: the size of one plot of a grid, and the space for its labels."""
 EXPLOSION = 4
 """A curve has exploded if its peak is this many times the median peak, or the cube of it on a logarithmic axis."""
 UNLABELED = re.compile(r"_child\d+|_nolegend_|")
@@ -114,18 +121,17 @@ def blank_figure(width: float, height: float) -> Figure:
     return Figure(figsize=(width, height), layout="constrained")
 
 
-def grid(rows: int, columns: int, shared: bool = True, title_lines: int = 1) -> tuple[Figure, Any]:
-    """Return a figure and its axes of shape [rows, columns]. With `shared`, each row has one vertical scale."""
+def grid(rows: int, columns: int, title_lines: int = 1) -> tuple[Figure, Any]:
+    """Return a figure and its axes of shape [rows, columns]."""
     # Fixed margins hold any number. Fitting them to the labels would take longer than drawing the plots.
-    left = 0.3 if shared else 1.0
     above = 0.15 + 0.2 * title_lines
-    width = (AXES_WIDTH + left) * columns
+    width = (AXES_WIDTH + LEFT) * columns
     height = (AXES_HEIGHT + above + BELOW) * rows
     figure = blank_figure(width, height)
     figure.set_layout_engine("none")
-    margins = {"left": left / width, "right": 1, "bottom": BELOW / height, "top": 1 - above / height}
-    margins |= {"wspace": left / AXES_WIDTH, "hspace": (above + BELOW) / AXES_HEIGHT}
-    axes = figure.subplots(rows, columns, squeeze=False, sharey="row" if shared else False, gridspec_kw=margins)
+    margins = {"left": LEFT / width, "right": 1, "bottom": BELOW / height, "top": 1 - above / height}
+    margins |= {"wspace": LEFT / AXES_WIDTH, "hspace": (above + BELOW) / AXES_HEIGHT}
+    axes = figure.subplots(rows, columns, squeeze=False, gridspec_kw=margins)
     for axis in axes.flat:
         axis.locator_params(nbins=5)
     return figure, axes
@@ -160,7 +166,7 @@ def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
     axis.grid(alpha=0.3)
     plain_log_ticks(axis.xaxis)
     plain_log_ticks(axis.yaxis)
-    if not any(math.isfinite(y) for line in axis.lines for y in line.get_ydata()) and not axis.collections:
+    if not (curves_of(axis) or axis.collections or axis.containers):
         axis.text(0.5, 0.5, "nothing to draw", transform=axis.transAxes, ha="center", color="0.5")
         axis.set_xticks([])
 
@@ -176,18 +182,26 @@ def plain_log_ticks(direction: Any) -> None:
     direction.set_major_formatter("{x:g}")
     low, high = direction.get_view_interval()
     if high >= 100 * low:
-        return
-    if direction.axis_name == "x" and low < 0.01:
+        direction.set_major_locator(LogLocator())
+    elif high < 2 * low:
+        direction.set_major_locator(MaxNLocator(3, steps=(1, 2, 5)))
+    elif direction.axis_name == "x" and low < 0.01:
         # Only a few long numbers fit side by side.
         direction.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 5 * low else MaxNLocator(3))
     else:
         direction.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 10 * low else (1, 1.5, 2, 3, 4, 5, 7)))
 
 
-def leave_out_explosions(axes: Sequence[Any]) -> None:
-    """Let curves that end far above the typical one leave the top of some plots, which share their vertical axis."""
-    curves = [line.get_ydata() for axis in axes for line in axis.lines if len(line.get_ydata())]
-    is_logarithmic = axes[0].get_yscale() == "log"
+def curves_of(axis: Any) -> list[list[float]]:
+    """Return the finite values of each curve that has any."""
+    curves = [list(filter(math.isfinite, line.get_ydata())) for line in axis.lines]
+    return list(filter(None, curves))
+
+
+def leave_out_explosions(axis: Any) -> None:
+    """Let curves that end far above the typical one leave the top of a plot."""
+    curves = curves_of(axis)
+    is_logarithmic = axis.get_yscale() == "log"
     if len(curves) < 2:
         return
     peaks = sorted(map(max, curves))
@@ -195,7 +209,40 @@ def leave_out_explosions(axes: Sequence[Any]) -> None:
     if 0 < limit < peaks[-1]:
         low = min(map(min, curves))
         high = max(peak for peak in peaks if peak <= limit)
-        axes[0].set_ylim((low / 1.5, high * 1.5) if is_logarithmic else (low - (high - low) / 20, high * 1.1))
+        axis.set_ylim((low / 1.5, high * 1.5) if is_logarithmic else (low - (high - low) / 20, high * 1.1))
+
+
+def zoom_to_results(axis: Any, higher_is_better: bool) -> None:
+    """Limit a linear axis to the range in which several learning curves end, so that their starts may lie outside.
+
+    The range includes each final value, unless it has exploded, and the typical curve after its first third.
+    """
+    if not higher_is_better:
+        leave_out_explosions(axis)
+    sign = 1 if higher_is_better else -1
+    worst_shown, best_shown = sorted(sign * limit for limit in axis.get_ylim())
+    curves = [[sign * value for value in curve] for curve in curves_of(axis)]
+    ends = [curve[-1] for curve in curves if curve[-1] >= worst_shown]
+    if len(ends) < 2:
+        return
+    early = statistics.median(curve[len(curve) // 3] for curve in curves)
+    # The bands of the seeds reach further than the curves.
+    best = max(sign * limit for limit in axis.dataLim.intervaly)
+    worst = min(early, min(ends) - (best - min(ends)) / 2)
+    if worst_shown < worst < best:
+        limits = (worst, min(best_shown, best + (best - worst) / 20))
+        axis.set_ylim(sorted(sign * limit for limit in limits))
+
+
+def spans_decades(times: Iterable[float]) -> bool:
+    """Return whether positive times differ by a factor of ten or more, so that a linear axis hides the short ones.
+
+    Example:
+        >>> spans_decades([2, 30]), spans_decades([0, 2, 3, math.nan])
+        (True, False)
+    """
+    positive = [time for time in times if time > 0]
+    return bool(positive) and max(positive) >= 10 * min(positive)
 
 
 def whole_ticks(axis: Any) -> None:
@@ -213,8 +260,8 @@ def legend(figure: Figure, columns: int | None = None) -> None:
     add_legend(figure, handles, loc="upper center", bbox_to_anchor=(0.5, 0), ncols=columns or fitting, frameon=False)
 
 
-def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float = 0.15) -> bytes:
-    """Return a figure as the bytes of a file in one of `FORMATS`, with a margin in inches."""
+def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float | None = 0.15) -> bytes:
+    """Return a figure as the bytes of a file in one of `FORMATS`, cropped to a margin in inches unless it is None."""
     from matplotlib import rc_context
 
     file = io.BytesIO()
@@ -223,7 +270,7 @@ def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float 
     if engine := keep_text(figure).get_layout_engine():
         engine.execute(figure)
         figure.set_layout_engine(None)
-    box = figure.get_tightbbox().padded(margin)
+    box = None if margin is None else figure.get_tightbbox().padded(margin)
     # Publishers reject matplotlib's default, Type 3 fonts. Type 42 is TrueType.
     with rc_context({"pdf.fonttype": 42}):
         figure.savefig(file, dpi=dpi, format=format, bbox_inches=box)
@@ -263,7 +310,7 @@ def add_legend(owner: Any, handles: dict[str, Any], **options: Any) -> None:
 
 
 def keep_text(figure: Figure) -> Figure:
-    """Return a finished figure, all of whose titles, legends and names on axes are now drawn letter by letter."""
+    """Return a finished figure, all of whose titles, legends and names on axes are now safe to draw."""
     for owner in (figure, *figure.axes):
         for text in _titles_and_legends(owner):
             _keep(text)
@@ -286,12 +333,15 @@ def _titles_and_legends(owner: Any) -> list[Text]:
 
 
 def _keep(text: Text) -> str:
-    """Switch formulas off, add the fonts that the letters need, and return what is drawn."""
+    """Switch off all but simple formulas, add the fonts that the letters need, and return what is drawn."""
     fonts = {letter: _font_with(letter) for letter in printable(text.get_text()) if not letter.isascii()}
     # Without a font all letters would be the same box.
     text.set_text(printable(text.get_text(), missing=[letter for letter, font in fonts.items() if font is None]))
     text.set_fontfamily(list(dict.fromkeys([*text.get_fontfamily(), *filter(None, fonts.values())])))
-    text.set_parse_math(False)
+    # Beside a formula, matplotlib reads a backslash as an escape and uses only one font.
+    parts = formulas.split(text.get_text())
+    is_plain = "\\" not in "".join(parts[::2]) and set(fonts.values()) <= {"DejaVu Sans"}
+    text.set_parse_math(len(parts) > 1 and is_plain)
     text.set_usetex(False)
     return text.get_text()
 

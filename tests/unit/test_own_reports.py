@@ -33,7 +33,7 @@ def test_a_label_stays_text_in_all_files(tmp_path):
     main(["report", str(folder), "--baseline", "mine", "--out", str(tmp_path / "out")])
     text = (tmp_path / "out" / "report.html").read_text()
     assert html.escape(LABEL, quote=False) in text and "<b>" not in text
-    assert r"\$x\_1\$" in (tmp_path / "out" / "results.tex").read_text()
+    assert r"\textgreater{}$x_1$\textless{}" in (tmp_path / "out" / "results.tex").read_text()
     rows = list(csv.DictReader((tmp_path / "out" / "runs.csv").read_text().splitlines()))
     assert [row["implementation"] for row in rows] == ["ring", f"'{LABEL}"]
 

@@ -7,7 +7,6 @@ Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), a
 from __future__ import annotations
 
 import math
-import textwrap
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -18,12 +17,13 @@ from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.dbench.compare import bytes_between_nodes, bytes_per_step
 from hvd_gossip.dbench.report import conditions, connections, final_scores, scaling
 from hvd_gossip.dbench.report.groups import Group, Key, ReportData, final_noise
-from hvd_gossip.dbench.report.panel import Panel, draw_band, side_by_side
+from hvd_gossip.dbench.report.panel import Panel, Plot, arrange, draw_band
 from hvd_gossip.dbench.report.phrases import amount, effect_text, names_of, quoted
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.seed_noise import Estimate, slope_weights
 from hvd_gossip.train.adaptive_graph import ADA
-from hvd_gossip.utils.plotting import counted, label_axis, legend, whole_ticks
+from hvd_gossip.utils import formulas
+from hvd_gossip.utils.plotting import counted, label_axis, whole_ticks, zoom_to_results
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["Claim", "answers", "can_show_trends", "plot", "with_shared_conditions"]
@@ -370,22 +370,27 @@ def plot(data: ReportData) -> Panel:
     titles = []
     for claim in claims:
         subject = f"{claim.subject}: " if claim.subject else ""
-        titles.append(textwrap.wrap(claim.statement, TITLE_WIDTH) + textwrap.wrap(subject + claim.outcome, TITLE_WIDTH))
-    figure, axes = side_by_side(len(claims), title_lines=max(map(len, titles)))
+        titles.append(formulas.wrap(claim.statement, TITLE_WIDTH) + formulas.wrap(subject + claim.outcome, TITLE_WIDTH))
+    plots = []
     rows: Rows = []
-    for axis, claim, title in zip(axes, claims, titles, strict=True):
-        claim.draw(axis)
-        axis.set_title("\n".join(title), fontsize=11)
+    for claim, title in zip(claims, titles, strict=True):
+        draw = partial(draw_claim, claim=claim, title="\n".join(title))
+        plots.append(Plot(f"{claim.statement} {claim.subject}", draw))
         numbers = claim.effect.interval._asdict()
         row = {"claim": claim.statement, "verdict": claim.verdict, **numbers}
         rows.append(row | {"subject": claim.subject, "caveat": claim.caveat})
-    legend(figure)
+    figure = arrange(plots, title_lines=max(map(len, titles)))
     caption = (
         "The verdicts compare finished runs with the same model, data and optimizer. Trends use only allreduce and "
         "D-PSGD, and their intervals include the scatter of the graphs about the line. Points are single runs; bars "
         "and bands show the range of the seeds."
     )
-    return Panel("claims", "The papers' claims", caption, figure, rows)
+    return Panel("claims", "The papers' claims", caption, figure, rows, plots)
+
+
+def draw_claim(axis: Any, claim: Claim, title: str) -> None:
+    claim.draw(axis)
+    axis.set_title(title)
 
 
 def draw_trend(axis: Any, groups: list[Group], quantity: str) -> None:
@@ -399,5 +404,6 @@ def draw_trend(axis: Any, groups: list[Group], quantity: str) -> None:
 def draw_curves(axis: Any, groups: list[Group]) -> None:
     for group in groups:
         draw_band(axis, group, group.curves(Run.metric_values))
+    zoom_to_results(axis, groups[0].runs[0].higher_is_better)
     label_axis(axis, f"{groups[0].runs[0].metric_title}, n = {groups[0].n:,}", "epoch")
     whole_ticks(axis)

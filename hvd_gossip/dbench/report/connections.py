@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -15,11 +15,11 @@ from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.report.dispersion import mean_dispersion
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.dbench.report.panel import Panel, Plot, arrange
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.graphs import schedule
 from hvd_gossip.graphs.analysis.consensus import consensus_rate
-from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whole_ticks
+from hvd_gossip.utils.plotting import draw_curve, label_axis, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["GAP", "GINI", "NEIGHBORS", "QUANTITIES", "distinct", "draw_points", "gini", "plot", "plot_epochs"]
@@ -116,27 +116,32 @@ def plot(data: ReportData) -> Panel:
     names = list(dict.fromkeys(row["quantity"] for row in rows if row["n"] in scales and row["x"] > 0))
     if not names:
         return Panel.empty("connections", rows)
-    figure, axes = grid(len(scales), len(names))
-    for line, n in zip(axes, scales, strict=True):
-        for axis, name in zip(line, names, strict=True):
-            value, scale = QUANTITIES[name]
-            points = {group.implementation: draw_points(axis, group, value, scale) for group in data.groups_at(n)}
-            counted = (points[group.implementation] for group in distinct(data.groups_at(n)))
-            x, y = (np.concatenate(parts) for parts in zip(*counted, strict=True))
-            tau = rank_correlation(x, y)
-            axis.set_title(f"n = {n:,}" + ("" if math.isnan(tau) else f": tau {tau:.2f}"), fontsize=10)
-            axis.set_xscale(scale if (x > 0).any() else "linear")
-            label_axis(axis, data.first_run.metric_title if axis is line[0] else "", name)
-            if axis.get_xscale() == "linear":
-                axis.locator_params(axis="x", nbins=5)
-    legend(figure)
+    plots = [
+        Plot(f"{name} n{n}", partial(draw_connection, groups=data.groups_at(n), name=name))
+        for n in scales
+        for name in names
+    ]
     caption = (
         f"Final test {data.first_run.metric} of the averaged model, one point for each run of any algorithm. Kendall's "
         "tau describes these points, and is not a test. An allreduce counts as n - 1 neighbors and a gap of 1. If a "
         "graph changes between epochs, its gap is taken halfway through the run. Other methods without a graph, such "
         f"as local SGD, have only a Gini coefficient, which is averaged over tensors and epochs. {ONCE}"
     )
-    return Panel("connections", "Connections and dispersion", caption, figure, rows)
+    return Panel("connections", "Connections and dispersion", caption, arrange(plots, len(names)), rows, plots)
+
+
+def draw_connection(axis: Any, groups: list[Group], name: str) -> None:
+    """Draw the final metrics of one scale against one of `QUANTITIES`."""
+    value, scale = QUANTITIES[name]
+    points = {group.implementation: draw_points(axis, group, value, scale) for group in groups}
+    counted = (points[group.implementation] for group in distinct(groups))
+    x, y = (np.concatenate(parts) for parts in zip(*counted, strict=True))
+    tau = rank_correlation(x, y)
+    axis.set_title(f"n = {groups[0].n:,}" + ("" if math.isnan(tau) else f": tau {tau:.2f}"))
+    axis.set_xscale(scale if (x > 0).any() else "linear")
+    label_axis(axis, groups[0].runs[0].metric_title, name)
+    if axis.get_xscale() == "linear":
+        axis.locator_params(axis="x", nbins=5)
 
 
 def draw_points(axis: Any, group: Group, value: Callable[[Run], float], scale: str) -> tuple[np.ndarray, np.ndarray]:
@@ -164,28 +169,39 @@ def correlations(groups: list[Group], is_averaged: bool) -> list[float]:
 
 def plot_epochs(data: ReportData) -> Panel:
     """Plot the correlation against the epoch, with a plot for each scale."""
-    figure, axes = grid(1, len(data.scales))
+    plots = []
     rows: Rows = []
-    for axis, n in zip(axes[0], data.scales, strict=True):
-        for number, when in enumerate(("before", "after")):
-            values = np.array(correlations(data.groups_at(n), when == "after"))
-            present = np.flatnonzero(np.isfinite(values))
-            draw_curve(axis, number, f"{when} averaging", present + 1, values[present], marker="o")
-            rows += [
-                {"n": n, "epoch": index + 1, "dispersion": f"{when} averaging", "tau": float(values[index])}
-                for index in present.tolist()
-            ]
-        axis.axhline(0, color="0.4", linewidth=0.8)
-        axis.set(title=f"n = {n:,}", ylim=(-1.05, 1.05))
-        whole_ticks(axis)
-        label_axis(axis, "Kendall's tau" if axis is axes[0, 0] else "", "epoch")
-    if not rows:
+    for n in data.scales:
+        taus = {
+            f"{when} averaging": np.array(correlations(data.groups_at(n), when == "after"))
+            for when in ("before", "after")
+        }
+        numbers = [
+            {"n": n, "epoch": epoch, "dispersion": label, "tau": float(tau)}
+            for label, values in taus.items()
+            for epoch, tau in enumerate(values, start=1)
+            if np.isfinite(tau)
+        ]
+        if numbers:
+            plots.append(Plot(f"n{n}", partial(draw_correlations, n=n, taus=taus)))
+        rows += numbers
+    if not plots:
         return Panel.empty("epoch_correlation")
-    legend(figure)
     metric = data.first_run.metric
     caption = (
         f"Kendall's tau of the Gini coefficient of norms and the test {metric} of the averaged model after the same "
         "epoch, over all runs with that number of replicas. Tau is undefined for "
         "epochs without an evaluation or in which all runs are equally dispersed. " + ONCE
     )
-    return Panel("epoch_correlation", f"Dispersion and {metric} epoch by epoch", caption, figure, rows)
+    return Panel("epoch_correlation", f"Dispersion and {metric} epoch by epoch", caption, arrange(plots), rows, plots)
+
+
+def draw_correlations(axis: Any, n: int, taus: dict[str, np.ndarray]) -> None:
+    """Draw the `correlations` of one scale, given by their labels."""
+    for number, (label, values) in enumerate(taus.items()):
+        present = np.flatnonzero(np.isfinite(values))
+        draw_curve(axis, number, label, present + 1, values[present], marker="o")
+    axis.axhline(0, color="0.4", linewidth=0.8)
+    axis.set(title=f"n = {n:,}", ylim=(-1.05, 1.05))
+    whole_ticks(axis)
+    label_axis(axis, "Kendall's tau", "epoch")

@@ -13,7 +13,7 @@ import numpy as np
 
 from hvd_gossip.dbench import ranking
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, plot_by_scale
+from hvd_gossip.dbench.report.panel import Line, Panel, Plot, by_scale, share_range
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.metrics.layers import layer_tensors
@@ -22,8 +22,6 @@ from hvd_gossip.utils.tables import Rows
 
 __all__ = ["mean_dispersion", "plot", "plot_averaging", "plot_depth", "plot_ranks"]
 
-MAX_NAMED_LAYERS = 30
-"""The largest number of layers that are named on the axis; others are numbered."""
 MAX_LABELS = 40
 """The largest number of tensors that are named on the axis."""
 
@@ -58,33 +56,30 @@ def mean_dispersion(run: Run, measure: str, is_averaged: bool = False) -> np.nda
 
 def plot(data: ReportData) -> Panel:
     """Plot the four measures of dispersion against the epoch."""
-    lines = [(measure.replace("_", " "), partial(mean_dispersion, measure=measure), "log") for measure in MEASURES]
-    figure, rows = plot_by_scale(data, lines)
+    lines = [Line(measure.replace("_", " "), partial(mean_dispersion, measure=measure), "log") for measure in MEASURES]
     caption = (
         "Dispersion across replicas of the L2 norms of parameter tensors before they are averaged: the mean over all "
         "tensors at the end of each epoch. Lines show the mean over seeds, and bands show the minimum and maximum. "
         "Values of 0 are not shown."
     )
-    return Panel("dispersion", "Dispersion of parameter tensors", caption, figure, rows)
+    return by_scale("dispersion", "Dispersion of parameter tensors", caption, data, lines)
 
 
 def plot_averaging(data: ReportData) -> Panel:
     """Plot the Gini coefficient against the epoch, before and after the last average of each epoch."""
     lines = [
-        (f"gini {when} averaging", partial(mean_dispersion, measure="gini", is_averaged=when == "after"), "log")
+        Line(f"gini {when} averaging", partial(mean_dispersion, measure="gini", is_averaged=when == "after"), "log")
         for when in ("before", "after")
     ]
-    figure, rows = plot_by_scale(data, lines)
-    if figure:
-        limits = np.array([axis.get_ylim() for axis in figure.axes])
-        for axis in figure.axes:
-            axis.set_ylim(limits.min(), limits.max())
     caption = (
         "Gini coefficients before and after the last average of each epoch. The remainder is the "
         "disagreement that the graph does not remove in one round. For algorithms that average before they update, and "
         "for asynchronous algorithms, the two values are equal."
     )
-    return Panel("dispersion_after_averaging", "Dispersion before and after averaging", caption, figure, rows)
+    panel = by_scale("dispersion_after_averaging", "Dispersion before and after averaging", caption, data, lines)
+    if panel.figure:
+        share_range(panel.figure.axes)
+    return panel
 
 
 def layer_dispersion(run: Run) -> np.ndarray:
@@ -98,19 +93,14 @@ def layer_dispersion(run: Run) -> np.ndarray:
 
 def plot_depth(data: ReportData) -> Panel:
     """Plot the Gini coefficient against the index of the layer."""
-    lines = [("gini before averaging", layer_dispersion, "log")]
-    figure, rows = plot_by_scale(data, lines, x="layer")
+    lines = [Line("gini before averaging", layer_dispersion, "log")]
     norms = next((run.norms for run in data.runs if run.norms is not None), None)
     layers = list(layer_tensors(norms.names)) if norms else []
-    if figure and 0 < len(layers) <= MAX_NAMED_LAYERS:
-        figure.set_layout_engine("constrained")
-        for axis in figure.axes:
-            axis.set_xticks(range(1, len(layers) + 1), layers, rotation=90, fontsize=8)
     caption = (
         "Gini coefficient of the norms of each layer's tensors across replicas, the mean over its tensors and all "
         "epochs. Layers are in the order of the model, from the inputs to the outputs."
     )
-    return Panel("dispersion_by_layer", "Dispersion against depth", caption, figure, rows)
+    return by_scale("dispersion_by_layer", "Dispersion against depth", caption, data, lines, layers)
 
 
 class TensorRanks(NamedTuple):
@@ -149,16 +139,24 @@ def tensor_ranks(data: ReportData, n: int) -> TensorRanks | None:
 def plot_ranks(data: ReportData) -> Panel:
     """Draw two heat maps for each scale: ranks by tensor on the left, and by epoch on the right."""
     scales = [scale for n in data.scales if (scale := tensor_ranks(data, n))]
+    rows = [row for scale in scales for row in rank_rows(scale)]
+    # Implementations whose replicas are all equal share one rank.
+    scales = [scale for scale in scales if len(np.unique(scale.ranks)) > 1]
     if not scales:
-        return Panel.empty("tensor_ranks")
+        return Panel.empty("tensor_ranks", rows)
     tallest = max(len(data.groups_at(scale.groups[0].n)) for scale in scales)
     figure = blank_figure(12.5, (0.36 * tallest + 1.0) * len(scales) + 1.6)
     axes = figure.subplots(len(scales), 2, squeeze=False, width_ratios=(3, 2))
-    for line, scale in zip(axes, scales, strict=True):
-        image = draw_heat_maps(line, scale, tallest)
+    plots = []
+    for (left, right), scale in zip(axes, scales, strict=True):
+        draw_heat_map(left, scale, "tensors", tallest)
+        image = draw_heat_map(right, scale, "epochs", tallest)
+        right.set_yticks([])
         if scale is not scales[-1]:
-            line[0].set_xticks([])
-    axes[-1, 1].set(xlabel="epoch")
+            left.set_xticks([])
+        for noun in ("tensors", "epochs"):
+            draw = partial(draw_with_colors, scale=scale, noun=noun)
+            plots.append(Plot(f"{noun} n{scale.groups[0].n}", draw, has_names=True))
     figure.colorbar(image, ax=axes, label="rank by Gini coefficient", shrink=0.8)
     caption = (
         "Rank 1 is the least dispersed. Left: mean over epochs for each tensor. Right: mean over tensors "
@@ -166,8 +164,7 @@ def plot_ranks(data: ReportData) -> Panel:
     )
     tensors = len(scales[-1].tensors)
     caption += "" if tensors <= MAX_LABELS else f" Only some of the {tensors} tensors are labeled."
-    rows = [row for scale in scales for row in rank_rows(scale)]
-    return Panel("tensor_ranks", "Ranks of implementations by dispersion", caption, figure, rows)
+    return Panel("tensor_ranks", "Ranks of implementations by dispersion", caption, figure, rows, plots)
 
 
 def rank_rows(scale: TensorRanks) -> Rows:
@@ -180,23 +177,30 @@ def rank_rows(scale: TensorRanks) -> Rows:
     ]
 
 
-def draw_heat_maps(axes: Any, scale: TensorRanks, tallest: int) -> Any:
-    """Draw the two heat maps of a scale with colors for the ranks up to `tallest`, and return one of the images."""
-    by_tensor, by_epoch = scale.ranks.mean(axis=1), scale.ranks.mean(axis=2)
-    first, last = scale.epochs[0], scale.epochs[-1]
-    # Epochs without records are blank.
-    columns = np.full((len(scale.groups), last - first + 1), np.nan)
-    columns[:, scale.epochs - first] = by_epoch
+def draw_heat_map(axis: Any, scale: TensorRanks, noun: str, tallest: int) -> Any:
+    """Draw the ranks by "tensors" or by "epochs", with colors for the ranks up to `tallest`, and return the image."""
     look = {"aspect": "auto", "cmap": "cividis", "vmin": 1, "vmax": max(2, tallest), "interpolation": "nearest"}
-    axes[0].imshow(by_tensor, **look)
-    image = axes[1].imshow(columns, **look, extent=(first - 0.5, last + 0.5, len(scale.groups) - 0.5, -0.5))
-    for axis, ranks, noun in zip(axes, (by_tensor, by_epoch), ("tensors", "epochs"), strict=True):
-        w = ranking.concordance(ranks).w
-        agreement = f": Kendall's W of {noun} {w:.2f}" if np.isfinite(w) else ""
-        axis.set_title(f"n = {scale.groups[0].n:,}{agreement}", fontsize=11)
-    axes[0].set_yticks(range(len(scale.groups)), [group.implementation for group in scale.groups])
-    axes[1].set_yticks([])
-    whole_ticks(axes[1])
-    named = range(0, len(scale.tensors), -(-len(scale.tensors) // MAX_LABELS))
-    axes[0].set_xticks(list(named), [scale.tensors[index] for index in named], rotation=90, fontsize=8)
+    ranks = scale.ranks.mean(axis=1 if noun == "tensors" else 2)
+    if noun == "tensors":
+        image = axis.imshow(ranks, **look)
+        named = range(0, len(scale.tensors), -(-len(scale.tensors) // MAX_LABELS))
+        axis.set_xticks(list(named), [scale.tensors[index] for index in named], rotation=90, fontsize=8)
+    else:
+        first, last = scale.epochs[0], scale.epochs[-1]
+        # Epochs without records are blank.
+        columns = np.full((len(scale.groups), last - first + 1), np.nan)
+        columns[:, scale.epochs - first] = ranks
+        image = axis.imshow(columns, **look, extent=(first - 0.5, last + 0.5, len(scale.groups) - 0.5, -0.5))
+        axis.set_xlabel("epoch")
+        whole_ticks(axis)
+    w = ranking.concordance(ranks).w
+    agreement = f": Kendall's W of {noun} {w:.2f}" if np.isfinite(w) else ""
+    axis.set_title(f"n = {scale.groups[0].n:,}{agreement}")
+    axis.set_yticks(range(len(scale.groups)), [group.implementation for group in scale.groups])
     return image
+
+
+def draw_with_colors(axis: Any, scale: TensorRanks, noun: str) -> None:
+    """Draw a heat map with a color bar of its own."""
+    image = draw_heat_map(axis, scale, noun, len(scale.groups))
+    axis.figure.colorbar(image, ax=axis, label="rank", ticks=[1, len(scale.groups)])

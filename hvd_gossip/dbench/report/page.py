@@ -19,6 +19,7 @@ from hvd_gossip.dbench.report import (
     dispersion,
     final_scores,
     scaling,
+    single_plots,
     summary,
     time_to_target,
     times,
@@ -37,6 +38,7 @@ COMPARISONS = (
     scaling.plot_metric,
     curves.plot_costs,
     curves.plot_epochs,
+    curves.plot_own_quantities,
     scaling.plot_time,
 )
 TRENDS = (
@@ -61,7 +63,7 @@ def write(
     Args:
         data: the runs.
         folder: the folder for all files, which is created if it is missing.
-        format: "svg" or "pdf" for each plot in such a file too.
+        format: "svg" or "pdf" for each figure in such a file too, and for each of its plots alone.
         progress: called with a line for each plot before it is rendered.
 
     Raises:
@@ -88,6 +90,12 @@ def write(
         panels = draw_panels(data)
         for panel in panels:
             write_csv(folder / f"{panel.name}.csv", panel.rows)
+            if not panel.figure:
+                # An earlier report in this folder may have had the figure.
+                for suffix in {"png", format}:
+                    (folder / f"{panel.name}.{suffix}").unlink(missing_ok=True)
+                if format != "png":
+                    single_plots.write(panel, folder, format)
         panels = [panel for panel in panels if panel.figure]
         for number, panel in enumerate(panels, start=1):
             assert panel.figure
@@ -96,6 +104,7 @@ def write(
             (folder / f"{panel.name}.png").write_bytes(images[panel.name])
             if format != "png":
                 (folder / f"{panel.name}.{format}").write_bytes(to_image(panel.figure, format, margin=0.1))
+                single_plots.write(panel, folder, format)
         (folder / PAGE).write_text(render(data, panels, images), encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise ValueError(f"the report cannot be written to {folder}: {error}") from error

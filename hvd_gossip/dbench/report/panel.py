@@ -1,25 +1,56 @@
-"""A plot of the report with its caption and its numbers, and curves over seeds with a plot for each scale."""
+"""A figure of the report with its plots, caption and numbers, and curves over seeds with a plot for each scale."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, leave_out_explosions, legend, whole_ticks
+from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, plain_log_ticks, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Panel", "curve_rows", "draw_band", "is_unbounded", "plot_by_scale", "side_by_side"]
+__all__ = ["Line", "Panel", "Plot", "arrange", "by_scale", "curve_rows", "draw_band", "share_range"]
 
-Line = tuple[str, Callable[[Run], np.ndarray], str]
-"""A quantity with its name, a run's values of shape [epochs], and the scale of its axis, linear or log."""
+MAX_NAMED_PLACES = 30
+"""The largest number of places that are named on a horizontal axis; others are numbered."""
+
+
+class Plot(NamedTuple):
+    """One pair of axes, which is drawn in a figure of the page and also alone.
+
+    Attributes:
+        name: What tells it from the other plots of its figure.
+        draw: Draws it with all of its labels on the given axes.
+        has_names: Whether its vertical axis lists implementations.
+    """
+
+    name: str
+    draw: Callable[[Any], object]
+    has_names: bool = False
+
+
+class Line(NamedTuple):
+    """A quantity that is drawn as a curve.
+
+    Attributes:
+        name: The label of its axis.
+        value: Returns a run's values, of shape [epochs].
+        scale: "linear" or "log".
+        limit: Narrows the vertical range of the axes once all curves are drawn.
+    """
+
+    name: str
+    value: Callable[[Run], np.ndarray]
+    scale: str = "linear"
+    limit: Callable[[Any], None] = lambda axis: None
 
 
 @dataclass(frozen=True)
@@ -32,6 +63,7 @@ class Panel:
         caption: text below the figure.
         figure: the figure, or None if there is nothing to draw. The page then leaves the panel out.
         rows: the numbers in the figure.
+        plots: the parts of the figure.
     """
 
     name: str
@@ -39,6 +71,7 @@ class Panel:
     caption: str
     figure: Figure | None
     rows: Rows
+    plots: Sequence[Plot] = ()
 
     @classmethod
     def empty(cls, name: str, rows: Rows | None = None) -> Panel:
@@ -46,59 +79,72 @@ class Panel:
         return cls(name, "", "", None, rows or [])
 
 
-def side_by_side(count: int, title_lines: int = 1) -> tuple[Figure, Any]:
-    """Return a figure with this many plots in rows of up to three, and their axes of shape [count]."""
-    columns = 2 if count == 4 else min(3, count)
-    figure, axes = grid(-(-count // columns), columns, shared=False, title_lines=title_lines)
-    for spare in axes.flat[count:]:
+def arrange(plots: Sequence[Plot], columns: int | None = None, title_lines: int = 1) -> Figure:
+    """Return a figure with plots in rows, by default of up to three, and one legend."""
+    columns = columns or (2 if len(plots) == 4 else min(3, len(plots)))
+    figure, axes = grid(-(-len(plots) // columns), columns, title_lines)
+    for spare in axes.flat[len(plots) :]:
         spare.remove()
-    return figure, axes.ravel()[:count]
+    for plot, axis in zip(plots, axes.flat, strict=False):
+        plot.draw(axis)
+        axis.title.set_fontsize(11)
+    legend(figure)
+    return figure
 
 
-def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> tuple[Figure | None, Rows]:
-    """Plot quantities against the "epoch" or the "layer", with a column for each scale and a row for each quantity.
+def share_range(axes: Sequence[Any]) -> None:
+    """Give plots the same vertical range."""
+    limits = np.array([axis.get_ylim() for axis in axes])
+    for axis in axes:
+        axis.set_ylim(limits.min(), limits.max())
+        plain_log_ticks(axis.yaxis)
 
-    Returns:
-        The figure and its numbers. Quantities without anything to draw are left out, and without any, the figure.
+
+def by_scale(
+    name: str, title: str, caption: str, data: ReportData, lines: Sequence[Line], layers: Sequence[str] | None = None
+) -> Panel:
+    """Return a panel with a plot for each quantity and scale at which there is anything to draw.
+
+    The quantities are drawn against the epoch, or against the layer if `layers` is given. These names may be empty.
     """
     rows: Rows = []
-    drawn = []
-    for name, value, scale in lines:
-        curves = [(group, group.curves(value)) for n in data.scales for group in data.groups_at(n)]
-        for group, values in curves:
-            rows += curve_rows(group, name, values, x)
-        if scale == "log":
-            curves = [(group, np.where(values > 0, values, np.nan)) for group, values in curves]
-        if any(np.isfinite(values).any() for _, values in curves):
-            drawn.append((name, scale, curves))
-    if not drawn:
-        return None, rows
-    figure, axes = side_by_side(len(drawn)) if len(data.scales) == 1 else grid(len(drawn), len(data.scales))
-    for line, (name, scale, curves) in zip(axes.reshape(len(drawn), -1), drawn, strict=True):
-        for axis, n in zip(line, data.scales, strict=True):
-            own = [(group, values) for group, values in curves if group.n == n]
-            for group, values in own:
-                draw_band(axis, group, values)
-            # All plots show the same epochs, also where the first or last ones have no value.
-            longest = max(1, *(values.shape[1] for _, values in own))
-            axis.set_xlim(1 - 0.04 * longest, 1.04 * longest)
-            axis.set_title(f"n = {n:,}", fontsize=11)
-        # The plots of a row share their vertical axis, so setting it once is enough.
-        if scale == "log":
-            line[0].set_yscale(scale)
-        if is_unbounded(data, name):
-            leave_out_explosions(line)
-        for axis in line:
-            label_axis(axis, name if axis is line[0] else "", x)
-            whole_ticks(axis)
-    legend(figure)
-    return figure, rows
+    plots = []
+    for line in lines:
+        for n in data.scales:
+            curves = [(group, group.curves(line.value)) for group in data.groups_at(n)]
+            for group, values in curves:
+                rows += curve_rows(group, line.name, values, "epoch" if layers is None else "layer")
+            if line.scale == "log":
+                curves = [(group, np.where(values > 0, values, np.nan)) for group, values in curves]
+            if any(np.isfinite(values).any() for _, values in curves):
+                plots.append(Plot(f"{line.name} n{n}", partial(draw_line, line=line, curves=curves, layers=layers)))
+    if not plots:
+        return Panel.empty(name, rows)
+    figure = arrange(plots, min(len(data.scales), len(plots)) if len(data.scales) > 1 else None)
+    if layers:
+        # The names need more room than the fixed margins have.
+        figure.set_layout_engine("constrained")
+    for line in lines:
+        if axes := [axis for axis in figure.axes if axis.get_ylabel() == line.name]:
+            share_range(axes)
+    return Panel(name, title, caption, figure, rows, plots)
 
 
-def is_unbounded(data: ReportData, name: str) -> bool:
-    """Return whether the quantity with this name grows without limit in a run that diverges."""
-    run = data.first_run
-    return name in ("training loss", "consensus distance") or (name.startswith(run.metric) and not run.higher_is_better)
+def draw_line(axis: Any, line: Line, curves: list[tuple[Group, np.ndarray]], layers: Sequence[str] | None) -> None:
+    """Draw a quantity of the groups of one scale."""
+    for group, values in curves:
+        draw_band(axis, group, values)
+    # All plots show the same epochs, also where the first or last ones have no value.
+    longest = max(1, *(values.shape[1] for _, values in curves))
+    axis.set_xlim(1 - 0.04 * longest, 1.04 * longest)
+    axis.set_title(f"n = {curves[0][0].n:,}")
+    if line.scale == "log":
+        axis.set_yscale("log")
+    line.limit(axis)
+    label_axis(axis, line.name, "epoch" if layers is None else "layer")
+    whole_ticks(axis)
+    if layers and len(layers) <= MAX_NAMED_PLACES:
+        axis.set_xticks(range(1, len(layers) + 1), layers, rotation=90, fontsize=8)
 
 
 def draw_band(axis: Any, group: Group, values: np.ndarray, x: np.ndarray | None = None) -> None:

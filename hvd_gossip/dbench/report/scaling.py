@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -10,24 +11,48 @@ import numpy as np
 from hvd_gossip.dbench.compare import format_seconds
 from hvd_gossip.dbench.report import final_scores
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.dbench.report.panel import Panel, Plot
 from hvd_gossip.dbench.report.time_to_target import Arrival, arrivals, target_at
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.seed_noise import Estimate
 from hvd_gossip.utils.plotting import blank_figure, draw_curve, label_axis, legend, style
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["draw_metric", "plot_differences", "plot_metric", "plot_time"]
+__all__ = ["draw_metric", "list_names", "plot_differences", "plot_metric", "plot_time"]
 
 
-def stacked_lists(counts: list[int]) -> tuple[Any, Any]:
-    """Return a figure and its axes, one above the other, with room for this many lines each, the first at the top."""
+def stack(plots: list[Plot], counts: list[int]) -> Any:
+    """Return a figure with plots one above the other, which list this many implementations each."""
     heights = [count + 2 for count in counts]
     figure = blank_figure(9.0, 0.28 * sum(heights) + 0.7)
     axes = figure.subplots(len(counts), squeeze=False, height_ratios=heights)[:, 0]
-    for axis, count in zip(axes, counts, strict=True):
-        axis.set_ylim(count - 0.4, -0.6)
-    return figure, axes
+    for plot, axis in zip(plots, axes, strict=True):
+        plot.draw(axis)
+    for axis in axes[:-1]:
+        axis.set_xlabel("")
+    return figure
+
+
+def list_names(axis: Any, names: list[str], xlabel: str) -> None:
+    """Label a plot that has a line for each name, the first at the top."""
+    label_axis(axis, "", xlabel)
+    axis.set_ylim(len(names) - 0.4, -0.6)
+    axis.set_yticks(range(len(names)), names)
+
+
+def draw_differences(axis: Any, found: list[final_scores.Comparison]) -> None:
+    """Draw the comparisons of one scale with their intervals."""
+    axis.axvline(0, color="0.3", linewidth=1)
+    axis.axvspan(-found[0].margin, found[0].margin, color="0.9", zorder=0)
+    for place, (group, _, difference, _) in enumerate(found):
+        value, low, high = difference.interval
+        draw_curve(axis, group.number, "", [value], [place], markersize=7)
+        axis.hlines(place, low, high, color=style(group.number)["color"])
+    baseline = found[0].reference
+    run = baseline.runs[0]
+    label = f"final {run.metric} minus that of {baseline.implementation}{' (points)' * run.in_percent}"
+    list_names(axis, [comparison.group.implementation for comparison in found], label)
+    axis.set_title(f"n = {baseline.n:,}")
 
 
 def plot_differences(data: ReportData) -> Panel:
@@ -35,27 +60,20 @@ def plot_differences(data: ReportData) -> Panel:
     scales = {n: found for n in data.scales if (found := final_scores.comparisons(data, n))}
     if not scales:
         return Panel.empty("differences")
-    figure, axes = stacked_lists([len(found) for found in scales.values()])
+    plots = []
     rows: Rows = []
-    for axis, (n, found) in zip(axes, scales.items(), strict=True):
+    for n, found in scales.items():
         found.sort(key=lambda comparison: -comparison.gain.value)
-        axis.axvline(0, color="0.3", linewidth=1)
-        axis.axvspan(-found[0].margin, found[0].margin, color="0.9", zorder=0)
-        for place, (group, _, difference, _) in enumerate(found):
+        plots.append(Plot(f"n{n}", partial(draw_differences, found=found), has_names=True))
+        for group, _, difference, _ in found:
             value, low, high = difference.interval
-            draw_curve(axis, group.number, group.implementation, [value], [place], markersize=7)
-            axis.hlines(place, low, high, color=style(group.number)["color"])
             rows.append({"implementation": group.implementation, "n": n, "difference": value, "low": low, "high": high})
-        label_axis(axis, "", "")
-        axis.set_yticks(range(len(found)), [comparison.group.implementation for comparison in found])
-        axis.set_title(f"n = {n:,}", fontsize=11)
-    unit = " (points)" * data.first_run.in_percent
-    axes[-1].set_xlabel(f"final {data.first_run.metric} minus that of {data.baseline}{unit}")
+    figure = stack(plots, [len(found) for found in scales.values()])
     caption = (
         "The differences of the first table, with their intervals. Those in the gray band count as negligible; "
         "--margin sets its width."
     )
-    return Panel("differences", "Differences from the baseline", caption, figure, rows)
+    return Panel("differences", "Differences from the baseline", caption, figure, rows, plots)
 
 
 def plot_metric(data: ReportData) -> Panel:
@@ -79,7 +97,9 @@ def plot_metric(data: ReportData) -> Panel:
         "seed to the best."
     )
     title = f"{data.first_run.metric.capitalize()} against the number of replicas"
-    return Panel("scaling", title, caption, figure, rows)
+    return Panel(
+        "scaling", title, caption, figure, rows, [Plot(data.first_run.metric, partial(draw_metric, groups=data.groups))]
+    )
 
 
 def draw_metric(axis: Any, groups: list[Group]) -> None:
@@ -106,12 +126,12 @@ def draw_metric(axis: Any, groups: list[Group]) -> None:
 def plot_time(data: ReportData) -> Panel:
     """Plot the seconds to the target, with a plot for each scale."""
     ranked = {n: arrivals(data, n) for n in data.scales}
-    figure, axes = stacked_lists([len(found) for found in ranked.values()])
+    plots = []
     rows: Rows = []
-    for axis, (n, found) in zip(axes, ranked.items(), strict=True):
+    for n, found in ranked.items():
         target = target_at(data, n)
-        draw_arrivals(axis, found)
-        axis.set_title(f"n = {n:,}: {target.text}", fontsize=11)
+        draw = partial(draw_arrivals, ranked=found, title=f"n = {n:,}: {target.text}")
+        plots.append(Plot(f"n{n}", draw, has_names=True))
         for arrival in found:
             seconds, low, high = arrival.interval
             rows.append(
@@ -121,28 +141,31 @@ def plot_time(data: ReportData) -> Panel:
             )  # fmt: skip
     if not any(math.isfinite(arrival.at_least) for found in ranked.values() for arrival in found):
         return Panel.empty("time_to_target", rows)
-    axes[-1].set_xlabel("modeled seconds" if data.first_run.is_modelled else "seconds")
+    figure = stack(plots, [len(found) for found in ranked.values()])
     caption = (
         "Time to accuracy: the seconds until the averaged model first reaches the target, interpolated linearly "
         "between evaluations. The plot shows the geometric mean over seeds with its 95 % interval. An arrow marks "
         "runs that ended before they reached the target. "
         "With a decaying learning rate, a longer run may reach the target later."
     )
-    return Panel("time_to_target", "Time to accuracy", caption, figure, rows)
+    return Panel("time_to_target", "Time to accuracy", caption, figure, rows, plots)
 
 
-def draw_arrivals(axis: Any, ranked: list[Arrival]) -> None:
+def draw_arrivals(axis: Any, ranked: list[Arrival], title: str) -> None:
     """Draw a line for each group, the soonest at the top."""
     labels = []
     for place, arrival in enumerate(ranked):
         _, low, high = arrival.interval
         color = style(arrival.group.number)["color"]
         look = {"markersize": 7} if arrival.is_complete else {"marker": r"$\rightarrow$", "markersize": 14}
-        draw_curve(axis, arrival.group.number, arrival.group.implementation, [arrival.at_least], [place], **look)
+        draw_curve(axis, arrival.group.number, "", [arrival.at_least], [place], **look)
         axis.hlines(place, low, high, color=color)
         time = f"{'over ' * (not arrival.is_complete)}{format_seconds(arrival.at_least)} s"
+        time = time.replace(" ", "\N{NO-BREAK SPACE}")
         labels.append(f"{arrival.group.implementation}: {'no time' if math.isnan(arrival.at_least) else time}")
     if any(math.isfinite(arrival.at_least) for arrival in ranked):
         axis.set_xscale("log")
-    label_axis(axis, "", "")
-    axis.set_yticks(range(len(ranked)), labels)
+        # The arrows are wide.
+        axis.margins(x=0.1)
+    list_names(axis, labels, "modeled seconds" if ranked[0].group.runs[0].is_modelled else "seconds")
+    axis.set_title(title)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import csv
 import math
 import re
-import textwrap
 import unicodedata
 from pathlib import Path
 
+from hvd_gossip.utils import formulas
 from hvd_gossip.utils.tables import Rows, lines
 from hvd_gossip.utils.terminal import printable
 
@@ -79,7 +79,9 @@ def latex_table(rows: Rows, caption: str) -> str:
 
 def latex_cell(text: str, side: str, width: int, anchor: str) -> str:
     """Return a cell, in several lines if it is long. `anchor` aligns its top ("t") or bottom ("b") line."""
-    parts = [latex_text(part) for part in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)]
+    # A line must not turn into a formula where the whole cell is text.
+    convert = latex_text if len(formulas.split(text)) > 1 else escaped
+    parts = [convert(part) for part in formulas.wrap(text, width)]
     if len(parts) < 2:
         return "".join(parts)
     stacked = r" \\ ".join(parts)
@@ -87,12 +89,17 @@ def latex_cell(text: str, side: str, width: int, anchor: str) -> str:
 
 
 def latex_text(text: str) -> str:
+    """Return a text for pdfLaTeX, in which only simple formulas are not escaped."""
+    return "".join(f"${part}$" if index % 2 else escaped(part) for index, part in enumerate(formulas.split(text)))
+
+
+def escaped(text: str) -> str:
     """Escape a text for pdfLaTeX. Letters that it cannot set appear as their code points."""
     text = unicodedata.normalize("NFC", text)
     missing = set(MISSING_LETTER.findall(text)) - LATEX_ESCAPES.keys()
-    escaped = printable(text, missing).translate(str.maketrans(LATEX_ESCAPES))
+    text = printable(text, missing).translate(str.maketrans(LATEX_ESCAPES))
     # Two hyphens would become a dash, as in --target.
-    return re.sub(r"^-(?=[\d.])", "$-$", escaped).replace("--", "-{}-")
+    return re.sub(r"^-(?=[\d.])", "$-$", text).replace("--", "-{}-")
 
 
 def write_csv(path: Path, rows: Rows) -> None:

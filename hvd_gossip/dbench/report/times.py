@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
+from functools import partial
+from typing import Any
 
 import numpy as np
 
 from hvd_gossip.dbench.modelled_time import mean_times
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, side_by_side
+from hvd_gossip.dbench.report.panel import Panel, Plot, arrange
+from hvd_gossip.dbench.report.scaling import list_names
 from hvd_gossip.dbench.report.time_to_target import duration_of
 from hvd_gossip.dbench.statistics import steady_median
-from hvd_gossip.utils.plotting import COLORS, blank_figure, draw_curve, label_axis, legend, whole_ticks
+from hvd_gossip.utils.plotting import COLORS, blank_figure, draw_curve, label_axis, spans_decades, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 __all__ = ["plot_pace", "plot_step"]
@@ -23,6 +26,8 @@ PARTS = {
 }
 """The parts of a step, with their entries in the records."""
 SUMS = ("steps", "exchanges", "compute_seconds", "wait_seconds", "exchange_seconds")
+SAME_PACE = 0.02
+"""Replicas count as equal if their speeds and their waits differ by at most this fraction of the speed and the time."""
 
 
 def parts_of_step(group: Group) -> dict[str, float]:
@@ -43,34 +48,50 @@ def parts_of_step(group: Group) -> dict[str, float]:
 
 
 def plot_step(data: ReportData) -> Panel:
-    """Plot the parts of a step as a bar for each implementation and scale."""
+    """Plot the parts of a step for each implementation and scale."""
     times = [parts_of_step(group) for group in data.groups]
-    labels = [
-        f"{group.implementation}, n = {group.n:,}" + ": no time" * all(map(math.isnan, parts.values()))
-        for group, parts in zip(data.groups, times, strict=True)
-    ]
-    figure = blank_figure(9.5, 0.27 * len(labels) + 1.6)
-    axis, left = figure.subplots(), np.zeros(len(labels))
-    for number, name in enumerate(times[0]):
-        widths = np.nan_to_num([parts[name] for parts in times])
-        if not widths.any():
-            continue
-        axis.barh(range(len(labels)), widths, left=left, color=COLORS[number], label=name)
-        left += widths
-    axis.set_yticks(range(len(labels)), labels)
-    axis.invert_yaxis()
-    axis.set_xlim(0, 1.05 * max(left.max(), 1e-9))
-    axis.set(xlabel="ms per step")
-    axis.grid(axis="x", alpha=0.3)
-    axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(PARTS), frameon=False)
+    labels = []
     rows: Rows = []
     for group, parts in zip(data.groups, times, strict=True):
+        scale = f", n\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}{group.n:,}" if len(data.scales) > 1 else ""
+        labels.append(group.implementation + scale + ": no time" * all(map(math.isnan, parts.values())))
         numbers = {f"{name} (ms)": value for name, value in parts.items()}
         rows.append({"implementation": group.implementation, "n": group.n, **numbers})
+    widths = {name: np.nan_to_num([parts.get(name, 0) for parts in times]) for name in PARTS}
+    if not any((values > 0).any() for values in widths.values()):
+        return Panel.empty("costs", rows)
+    plot = Plot("step", partial(draw_step, labels=labels, widths=widths), has_names=True)
+    figure = blank_figure(9.5, 0.27 * len(labels) + 1.6)
+    axis = figure.subplots()
+    plot.draw(axis)
+    axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(PARTS), frameon=False)
     caption = "Median over all epochs except the first, averaged over seeds."
     if data.first_run.is_modelled:
         caption = "Modeled times. Communication is the time that overlap does not hide, plus waiting for stragglers."
-    return Panel("costs", "Computation and communication", caption, figure, rows)
+    return Panel("costs", "Computation and communication", caption, figure, rows, [plot])
+
+
+def draw_step(axis: Any, labels: list[str], widths: dict[str, np.ndarray]) -> None:
+    """Draw the milliseconds of each part as stacked bars, or as points if the axis has to be logarithmic."""
+    steps = np.sum(list(widths.values()), axis=0)
+    is_logarithmic = spans_decades(steps)
+    left = np.zeros(len(labels))
+    for number, (name, values) in enumerate(widths.items()):
+        if is_logarithmic:
+            # Differences of modeled times leave rounding errors.
+            places = np.flatnonzero(values > 1e-6 * steps)
+            draw_curve(
+                axis, number, name if len(places) else "", values[places], places, linestyle="none", markersize=7
+            )
+        elif values.any():
+            axis.barh(range(len(labels)), values, left=left, color=COLORS[number], label=name)
+            left += values
+    if is_logarithmic:
+        axis.set_xscale("log")
+    else:
+        axis.set_xlim(0, 1.05 * steps.max())
+    list_names(axis, labels, "ms per step")
+    axis.set_axisbelow(True)
 
 
 def totals(group: Group) -> dict[str, np.ndarray] | None:
@@ -86,28 +107,37 @@ def totals(group: Group) -> dict[str, np.ndarray] | None:
     return values
 
 
-def plot_pace(data: ReportData) -> Panel:
-    """Plot how fast each replica was, and how long it waited."""
-    groups = [(group, values) for group in data.groups if (values := totals(group))]
-    if not groups:
-        return Panel.empty("pace")
-    figure, axes = side_by_side(2)
-    rows: Rows = []
+def has_equal_pace(values: dict[str, np.ndarray]) -> bool:
+    """Return whether all replicas were equally fast and waited equally long, given their `totals`."""
+    speeds = values["steps per second"]
+    seconds = (values["compute_seconds"] + values["wait_seconds"]).max()
+    return bool(np.ptp(speeds) <= SAME_PACE * speeds.max() and np.ptp(values["wait_seconds"]) <= SAME_PACE * seconds)
+
+
+def draw_pace(axis: Any, groups: list[tuple[Group, dict[str, np.ndarray]]], name: str, title: str) -> None:
+    """Draw one of the `totals` against the replica."""
     for number, (group, values) in enumerate(groups):
         label = f"{group.implementation}, n = {group.n:,}"
-        replicas = range(len(values["steps"]))
-        for axis, name in zip(axes, ("steps per second", "wait_seconds"), strict=True):
-            draw_curve(axis, number, label, replicas, values[name], marker="o", markersize=3, linewidth=1)
-        for replica in replicas:
+        draw_curve(axis, number, label, range(len(values[name])), values[name], marker="o", markersize=3, linewidth=1)
+    label_axis(axis, title, "replica")
+    axis.set_ylim(bottom=0)
+    whole_ticks(axis)
+
+
+def plot_pace(data: ReportData) -> Panel:
+    """Plot how fast each replica was, and how long it waited, unless all were alike."""
+    groups = [(group, values) for group in data.groups if (values := totals(group))]
+    rows: Rows = []
+    for group, values in groups:
+        for replica in range(len(values["steps"])):
             numbers = {name.replace("_seconds", " (s)"): float(value[replica]) for name, value in values.items()}
             rows.append({"implementation": group.implementation, "n": group.n, "replica": replica, **numbers})
-    for axis, name in zip(axes, ("steps per second, without waiting", "seconds of waiting"), strict=True):
-        label_axis(axis, name, "replica")
-        axis.set_ylim(bottom=0)
-        whole_ticks(axis)
-    legend(figure)
+    if all(has_equal_pace(values) for _, values in groups):
+        return Panel.empty("pace", rows)
+    titles = {"steps per second": "steps per second, without waiting", "wait_seconds": "seconds of waiting"}
+    plots = [Plot(name, partial(draw_pace, groups=groups, name=name, title=title)) for name, title in titles.items()]
     caption = (
         "Means over seeds. Replicas wait for a straggler only at the end of an epoch. In the table, the staleness of "
         "a gradient is the number of steps that other replicas took while it was computed."
     )
-    return Panel("pace", "Pace of the replicas", caption, figure, rows)
+    return Panel("pace", "Pace of the replicas", caption, arrange(plots), rows, plots)

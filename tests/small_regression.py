@@ -63,13 +63,16 @@ def gossip_reference(create_optimizer, n, are_late, clip=math.inf, rate=None):
     optimizer = create_optimizer(model.parameters())
     replicas = flat(model).repeat(n, 1)
     factor = 1.0
+    usual = [clip] * n
     for step, is_late in enumerate(are_late):
         if rate:
             optimizer.param_groups[0]["lr"] = rate(step)
         own = gradients(replicas, step)
         for rank in range(n if is_late else 0):
             ahead = copy.deepcopy((model, optimizer))
-            take_step(*ahead, factor * own[rank])
+            norm = min(factor * own[rank].norm().item(), max(clip, 3 * usual[rank]))
+            usual[rank] = 0.8 * usual[rank] + 0.2 * norm
+            take_step(*ahead, norm / own[rank].norm() * own[rank])
             replicas[rank] = flat(ahead[0])
         factor = min(1.0, clip / (own.mean(0).norm().item() + 1e-6))
         take_step(model, optimizer, factor * own.mean(0))

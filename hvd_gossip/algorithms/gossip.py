@@ -9,7 +9,8 @@ The next gradient is computed at y_i. A *blocking* step waits for its mean, and 
 
 Along sharp directions of the loss, the distance between y_i and x grows in each late step. So late steps begin like
 TCP's slow start: a blocking step ends each *run* of late ones, and runs get longer only while the *excess loss*
-`mean_i <g_i, y_i - x> / 2` is small.
+`mean_i <g_i, y_i - x> / 2` is a small part of the *predicted decrease* `mean_i <g_i, x - y_i>` of the step that has led
+to y_i. That ratio depends neither on the scale of the loss nor on a constant in it.
 
 Memory: one copy of the model more than the 4-bit mean. Communication: that of the 4-bit mean.
 
@@ -30,29 +31,30 @@ from hvd_gossip.utils.option_checks import check_flag, check_number
 
 __all__ = ["STATE_FORMAT", "Delays", "Excess", "Gossip", "has_equal_replicas"]
 
-STATE_FORMAT = 1
+STATE_FORMAT = 2
 FIRST_PAUSE = 50
 """The first steps block. Late ones would harm Adam there, and the excess loss would not show it."""
 SHORT_PAUSE = 4
 """The number of steps that block after anything irregular."""
+LAST_STEPS = 2
+"""A loop counts as plain if it is only so many steps from a late one."""
+PAUSE_GROWTH = 4
+"""The pause grows by this factor whenever a loop that was plain ceases to be."""
 PAUSE_PER_RATIO = 48
 """If the first step of a run exceeds the limit, this many steps block for each multiple of the limit. Such a trial
 disturbs the model and saves almost no time."""
 GROWING_RATIO = 0.7
 """Runs get longer only below this fraction of the limit."""
-LIMIT_PER_TOLERANCE = 4.0
+LIMIT_PER_TOLERANCE = 5.0
 """The excess loss of a late step lasts only for that step, so it may be a multiple of the tolerance."""
-USUAL_LOSS = 1.5
-LOSS_EXPONENT = 1.5
-"""Below the usual loss, the limit shrinks faster than the loss. Regressions with small losses suffer most."""
-LOSS_DECAY = 0.8
 
 
 class Gossip(MeanGradients):
     """The mean gradient, which may arrive one step late.
 
     Args:
-        tolerance: The acceptable excess loss, in units of the loss. With a larger value, more steps are late.
+        tolerance: The acceptable excess loss, relative to the progress of a step. With a larger value, more steps are
+            late.
         delay: Whether steps may be late. By default they may on several nodes, with 4 bits or with `overlap`.
 
     Raises:
@@ -78,12 +80,12 @@ class Excess(NamedTuple):
     Attributes:
         run: The number of late steps just before the gradient was computed.
         value: The excess loss.
-        loss: The mean magnitude of the replicas' losses, or 0 if it is not known.
+        decrease: The decrease of the loss that the last of these steps has predicted.
     """
 
     run: int
     value: float
-    loss: float
+    decrease: float
 
 
 @dataclass
@@ -95,7 +97,7 @@ class Delays:
         run: The number of late steps since the last blocking one.
         max_run: The most steps that may be late in a row.
         steps: The number of steps so far.
-        loss: The recent magnitude of the loss.
+        plain_steps: The pause after a step in which the script was not a plain loop.
         excess_loss: The latest measurement.
         counted_steps: The number of steps since the last summary.
         late_steps: How many of them were late.
@@ -106,7 +108,7 @@ class Delays:
         >>> delays.count_step(is_late=True)
         >>> delays.allows_late_step
         False
-        >>> delays.observe(Excess(run=1, value=0.001, loss=2.0), tolerance=0.015)
+        >>> delays.observe(Excess(run=1, value=0.001, decrease=0.1), tolerance=0.015)
         >>> delays.allows_late_step
         True
     """
@@ -117,7 +119,7 @@ class Delays:
     run: int = 0
     max_run: int = 1
     steps: int = 0
-    loss: float = 0.0
+    plain_steps: int = SHORT_PAUSE
     excess_loss: float = 0.0
     counted_steps: int = 0
     late_steps: int = 0
@@ -133,6 +135,11 @@ class Delays:
         """Whether the last step was late."""
         return self.run > 0
 
+    @property
+    def defers_mean(self) -> bool:
+        """Whether each replica keeps its own gradient until the next step, because that or the last one is late."""
+        return self.is_delayed or self.allows_late_step
+
     def count_step(self, is_late: bool) -> None:
         """Advance to the next step."""
         self.run = self.run + 1 if is_late else 0
@@ -144,11 +151,10 @@ class Delays:
     def observe(self, excess: Excess, tolerance: float) -> None:
         """Allow longer runs if the excess loss was small, and shorten them if it was large."""
         ratio = math.inf
-        if math.isfinite(excess.value + excess.loss):
+        if math.isfinite(excess.value + excess.decrease):
             self.excess_loss = excess.value
             self.excess_sum += excess.value
-            self.loss += (excess.loss - self.loss) * (1 - LOSS_DECAY if self.loss else 1)
-            limit = LIMIT_PER_TOLERANCE * tolerance * min(1.0, self.loss / USUAL_LOSS) ** LOSS_EXPONENT
+            limit = LIMIT_PER_TOLERANCE * tolerance * abs(excess.decrease)
             # On non-IID data each replica fits its own shard, which makes the excess loss negative.
             ratio = abs(excess.value) / limit if limit else math.inf
         if ratio > 1:
@@ -162,6 +168,13 @@ class Delays:
     def interrupt(self) -> None:
         """Block for a while, and then begin again with short runs."""
         self.pause = max(self.pause, SHORT_PAUSE)
+        self.max_run = 1
+
+    def wait_for_plain_loop(self) -> None:
+        """Block until the script has been a plain loop for a while. That takes longer each time."""
+        if self.pause < LAST_STEPS:
+            self.plain_steps *= PAUSE_GROWTH
+        self.pause = max(self.pause, self.plain_steps)
         self.max_run = 1
 
     def skip_slow_start(self) -> None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import copy
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -19,13 +21,24 @@ from hvd_gossip.algorithms.kept_weights import OWN_ATTRIBUTES, has_custom_step, 
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.utils.torch_internals import local_tensors, step_without_hooks, take_step_hooks
 
-__all__ = ["CommonStep", "can_look_ahead", "excess_loss", "look_ahead", "with_attributes_of"]
+__all__ = [
+    "OUTLIER_RATIO",
+    "CommonStep",
+    "bounded_factor",
+    "can_look_ahead",
+    "inner_product",
+    "look_ahead",
+    "with_attributes_of",
+]
 
 CHUNK_PART = 8
 MIN_CHUNK_LENGTH = 1 << 22
 """Looking ahead copies the state of an eighth of the parameters at a time, or of this many values if that is more."""
 MAX_JOINED_LENGTH = 1 << 14
 """Shorter tensors are joined for a sum, because a call for each would take longer than the copy."""
+OUTLIER_RATIO = 3.0
+"""A replica looks ahead with at most this multiple of its usual clipped gradient, or of a limit on values."""
+USUAL_DECAY = 0.8
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 
 type Group = dict[str, Any]
@@ -64,14 +77,31 @@ def create_stand_in(optimizer: Optimizer, groups: list[Group], state: Mapping[Te
     return stand_in
 
 
+def bounded_factor(norm: Tensor, factor: Tensor, usual: Tensor, limit: float) -> tuple[Tensor, Tensor]:
+    """Return the factor with which a replica looks ahead when the mean is clipped, and its next usual norm.
+
+    The factor of the mean is not known yet, and that of the last one would let an outlier pass.
+
+    Args:
+        norm: The norm of the replica's own gradient.
+        factor: The factor that has clipped the last mean.
+        usual: The usual norm of the gradients with which the replica has looked ahead, or 0 at first.
+        limit: The largest norm of the mean.
+    """
+    usual = usual.where(usual > 0, limit)
+    bound = (OUTLIER_RATIO * usual).clamp(min=limit)
+    factor = torch.minimum(factor, bound / norm)
+    return factor, usual.lerp((factor * norm).nan_to_num(limit), 1 - USUAL_DECAY)
+
+
 @torch.no_grad()
-def look_ahead(optimizer: Optimizer, factor: float = 1.0) -> None:
-    """Step the parameters with their gradients times a factor. The gradients and the optimizer stay as they are."""
+def look_ahead(optimizer: Optimizer, factor: Tensor | float = 1.0, max_value: float | None = None) -> None:
+    """Step the parameters with their gradients, times a factor and clamped. Gradients and optimizer do not change."""
     for chunk in chunks_of(optimizer):
         # PyTorch lets a group list a parameter twice.
         parameters = list({id(parameter): parameter for _, members in chunk for parameter in members}.values())
         aliases = {id(parameter): with_attributes_of(parameter, parameter.detach()) for parameter in parameters}
-        for alias, gradient in zip(aliases.values(), scaled_gradients(parameters, factor), strict=True):
+        for alias, gradient in zip(aliases.values(), clipped_gradients(parameters, factor, max_value), strict=True):
             alias.grad = gradient
         states = copy_states([optimizer.state.get(parameter, {}) for parameter in parameters])
         groups = [{**copy_options(group), "params": [aliases[id(p)] for p in members]} for group, members in chunk]
@@ -85,12 +115,21 @@ def clones(tensors: Sequence[Any]) -> Sequence[Tensor]:
     return [tensor.clone() for tensor in tensors]
 
 
-def scaled_gradients(parameters: Sequence[Tensor], factor: float) -> Sequence[Tensor]:
+def clipped_gradients(parameters: Sequence[Tensor], factor: Tensor | float, max_value: float | None) -> list[Tensor]:
     gradients = list(clones([parameter.grad for parameter in parameters]))
-    if gradients and factor != 1:
+    if not gradients:
+        return gradients
+    if isinstance(factor, Tensor) or factor != 1:
         # A CPU would convert a number anew for each gradient.
         dtype = accumulation_dtype(gradients[0].dtype.to_real())
-        torch._foreach_mul_(gradients, torch.tensor(factor, dtype=dtype, device="cpu"))
+        device = factor.device if isinstance(factor, Tensor) else "cpu"
+        scale = torch.as_tensor(factor, dtype=dtype, device=device)
+        for _, group in groupby(gradients, attrgetter("device")):
+            members = list(group)
+            torch._foreach_mul_(members, scale if scale.is_cpu else scale.to(members[0].device))
+    if max_value is not None:
+        torch._foreach_clamp_min_(gradients, -max_value)
+        torch._foreach_clamp_max_(gradients, max_value)
     return gradients
 
 
@@ -118,18 +157,24 @@ def chunks_of(optimizer: Optimizer) -> Iterator[list[tuple[Group, list[Tensor]]]
     if total <= MIN_CHUNK_LENGTH or has_custom_step(optimizer):
         yield groups
         return
-    limit = max(MIN_CHUNK_LENGTH, total // CHUNK_PART)
     for group, parameters in groups:
-        chunk: list[Tensor] = []
-        length = 0
-        for parameter in parameters:
-            if chunk and length + parameter.numel() > limit:
-                yield [(group, chunk)]
-                chunk = []
-                length = 0
-            chunk.append(parameter)
-            length += parameter.numel()
-        yield [(group, chunk)]
+        for chunk in split_by_length(parameters, [parameter.numel() for parameter in parameters], total):
+            yield [(group, chunk)]
+
+
+def split_by_length[T](items: Sequence[T], lengths: Sequence[int], total: int = 0) -> Iterator[list[T]]:
+    """Yield runs of items that make up a small part of a total length, which by default is their own."""
+    limit = max(MIN_CHUNK_LENGTH, (total or sum(lengths)) // CHUNK_PART)
+    chunk: list[T] = []
+    filled = 0
+    for item, length in zip(items, lengths, strict=True):
+        if chunk and filled + length > limit:
+            yield chunk
+            chunk = []
+            filled = 0
+        chunk.append(item)
+        filled += length
+    yield chunk
 
 
 class CommonStep:
@@ -137,6 +182,11 @@ class CommonStep:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._groups = [(list(group["params"]), copy_options(group)) for group in optimizer.param_groups]
+
+    def replace_options(self, options: Mapping[tuple[int, str], Any]) -> None:
+        """Use other hyperparameters, which are given by the index of their group and their name."""
+        for (index, name), value in options.items():
+            self._groups[index][1][name] = value
 
     @torch.no_grad()
     def take(self, optimizer: Optimizer, copies: Mapping[int, Tensor]) -> None:
@@ -164,16 +214,18 @@ def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict
 
 
 @torch.no_grad()
-def excess_loss(ahead: Sequence[Tensor], common: Sequence[Tensor], gradients: Sequence[Tensor]) -> float:
-    """Return `<g, y - x> / 2`, summed over the local replicas or shards. To save memory, this overwrites y."""
-    distances = list(local_tensors(ahead))
-    dense = [gradient.to_dense().conj() for gradient in local_tensors(gradients)]
-    torch._foreach_sub_(distances, list(local_tensors(common)))
-    torch._foreach_mul_(distances, dense)
-    device = distances[0].device
-    products = [product for product in distances if product.numel() > MAX_JOINED_LENGTH]
-    if short := [product.flatten().to(device) for product in distances if product.numel() <= MAX_JOINED_LENGTH]:
-        products.append(torch.cat(short))
-    # Parameters may be infinite, as the logits of a mask are.
-    sums = [product.real.nansum(dtype=torch.float32).to(device) for product in products]
-    return float(torch.stack(sums).sum()) / 2
+def inner_product(gradients: Sequence[Tensor], ahead: Sequence[Tensor], common: Sequence[Tensor]) -> Tensor:
+    """Return `<g, y - x>`, summed over the local replicas or shards, without waiting for a GPU."""
+    triples = list(zip(*map(local_tensors, (gradients, ahead, common)), strict=True))
+    device = triples[0][1].device
+    sums = []
+    for chunk in split_by_length(triples, [y.numel() for _, y, _ in triples]):
+        g, y, x = zip(*chunk, strict=True)
+        products = torch._foreach_sub(y, x)
+        torch._foreach_mul_(products, [gradient.to_dense().conj() for gradient in g])
+        long = [product for product in products if product.numel() > MAX_JOINED_LENGTH]
+        if short := [product.flatten().to(device) for product in products if product.numel() <= MAX_JOINED_LENGTH]:
+            long.append(torch.cat(short))
+        # Parameters may be infinite, as the logits of a mask are.
+        sums += [product.real.nansum(dtype=torch.float32).to(device) for product in long]
+    return torch.stack(sums).sum()

@@ -25,7 +25,6 @@ from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.compression.fingerprints import read_fingerprints, take_fingerprints
-from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Reducer
 from hvd_gossip.mean_gradients.rounds import Rounds
@@ -56,9 +55,6 @@ class Agreement:
     Attributes:
         ranks: the communicator of the votes.
         reducer: takes the means.
-        edits: watches this rank's own gradients. Only gossip has it, since it averages after the script's edits.
-        loss_scale: returns the factor by which the gradients have been divided since `edits` has sampled them.
-        clipped_apart: a parameter whose own gradients, as `edits` has found, each rank has clipped by hand.
         count_meeting: is called after each meeting in which some rank had not reached the step.
         mistake: the first one since the caller has last reset this attribute. It is the same on all ranks.
     """
@@ -78,9 +74,6 @@ class Agreement:
         # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network, partial(Rounds, world, network))
-        self.edits: EditCheck | None = None
-        self.loss_scale: Callable[[], float] = lambda: 1.0
-        self.clipped_apart: Tensor | None = None
         self.count_meeting: Callable[[], None] = lambda: None
         self.mistake: Mistake | None = None
         self._compares_always = False
@@ -136,8 +129,6 @@ class Agreement:
     def discard(self) -> None:
         """Note that the script resets the gradients."""
         self.reducer.forget_gradients()
-        if self.edits:
-            self.edits.forget()
         if self._mean or self._adds_to_mean:
             self._has_touched = True
             self._has_discarded = True
@@ -227,8 +218,6 @@ class Agreement:
             self.reducer.keep_errors()
         else:
             self.reducer.undo_errors()
-        if self.edits:
-            self.edits.end_step()
         self._forget_mean()
         return tally
 
@@ -274,15 +263,12 @@ class Agreement:
         if not (has_own or holds_mean) and self.reducer.rounds.may_launch:
             self.reducer.open()
         is_outdated = has_own and not self.reducer.start()
-        if has_own and self.edits:
-            self.edits.look(self.reducer.changed)
         is_step = call.occasion is Occasion.STEP
         flags = Flags(
             is_before_step=not is_step,
             ends_pass=call.occasion is Occasion.PASS,
             has_own=has_own,
             is_outdated=is_outdated,
-            has_edited=self.edits is not None and self.edits.has_seen_edit,
             holds_mean=holds_mean,
             adds_to_mean=self._adds_to_mean,
             has_touched=self._has_touched or any(writes),
@@ -346,12 +332,8 @@ class Agreement:
         self.take_back()
         if self._has_discarded and not self._has_run_pass:
             self.reducer.undo_errors()
-        if self.edits and tally.anyone.has_edited:
-            self.clipped_apart = self.edits.find_own_clipping(self.loss_scale())
         self.reducer.complete(tally.anyone.is_outdated)
         self.reducer.commit(tally.kinds, tally.checksum, self.ranks, self._factor, may_undo=tally.anyone.is_before_step)
-        if self.edits:
-            self.edits.forget()
 
     # Gradients that may differ
 

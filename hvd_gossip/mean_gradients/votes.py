@@ -71,7 +71,6 @@ class Flags(NamedTuple):
         ends_pass: it is at the end of a backward pass.
         has_own: it has a gradient that is not averaged yet.
         is_outdated: that has changed since copies of it were sent.
-        has_edited: its own gradient may have changed since its last backward pass. Only gossip looks.
         holds_mean: it has the last mean, and has run no pass since.
         adds_to_mean: it has run a pass on top of the unchanged mean.
         has_touched: it has edited or discarded the last mean.
@@ -85,7 +84,6 @@ class Flags(NamedTuple):
     ends_pass: bool = False
     has_own: bool = False
     is_outdated: bool = False
-    has_edited: bool = False
     holds_mean: bool = False
     adds_to_mean: bool = False
     has_touched: bool = False

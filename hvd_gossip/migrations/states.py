@@ -22,6 +22,8 @@ __all__ = [
     "upgrade_exchanges",
     "upgrade_feedback",
     "upgrade_fields",
+    "upgrade_gossip",
+    "upgrade_gossip_of_rank",
     "upgrade_norms",
 ]
 
@@ -69,6 +71,31 @@ def upgrade_feedback(feedback: Mapping[str, Any]) -> dict[str, Any]:
     if (partial := state["partial"]) and partial["measurement"]:
         state["partial"] = {**partial, "measurement": without(partial["measurement"], of_groups)}
     return without(state, ("controller", "anchor", "source"))
+
+
+def upgrade_gossip(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the simulator's state of late steps in format 2.
+
+    Format 1 has measured the loss instead of its predicted decrease. The loss bounds that decrease, so it stands in for
+    the measurements that are under way.
+    """
+    if state["format"] > 1:
+        return dict(state)
+    delays = dict(state["delays"])
+    loss = delays.pop("loss")
+    return {**state, "format": 2, "delays": delays, "decrease": loss, "usual_norm": 0.0}
+
+
+def upgrade_gossip_of_rank(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state of a runner with late steps in format 2. Format 1 has deferred any calls of clipping."""
+    if "gossip" not in state or state["gossip"]["format"] > 1:
+        return dict(state)
+    added = upgrade_gossip(state["gossip"])
+    upgraded = {**state, "gossip": {"format": added.pop("format"), "delays": added.pop("delays")}}
+    if own := dict(state.get("ahead") or {}):
+        whole_calls = (rest[:2] for positions, *rest in own.pop("clip_calls") if positions is None)
+        upgraded["ahead"] = own | added | {"clip_call": next(whole_calls, None), "leader": [0, []]}
+    return upgraded
 
 
 def upgrade_exchanges(state: Mapping[str, Any]) -> dict[str, Any]:

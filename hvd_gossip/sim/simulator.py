@@ -266,7 +266,7 @@ class Simulator(Runner):
             weights = self.gradients.weights
             loss = (losses if weights is None else losses * weights.to(losses)).abs().nansum()
             if self._gossip:
-                self._step_of_gossip(self._gossip, float(loss) / self.n)
+                self._step_of_gossip(self._gossip)
             else:
                 self._step_of_algorithm()
             self.optimizers.follow_averages()
@@ -284,21 +284,23 @@ class Simulator(Runner):
         self.optimizers.fills_gradients = is_coupled or self.method.fills_gradients
         self.finish_step(partial(self.optimizers.update, self.gain_loop))
 
-    def _step_of_gossip(self, gossip: SimulatedGossip, loss: float) -> None:
+    def _step_of_gossip(self, gossip: SimulatedGossip) -> None:
         may_delay = self.method.may_delay
         if may_delay:
             # As on ranks, hooks see each replica's own gradient, and the parameters with which it goes on.
             self.optimizers.call_pre_hooks()
         follows_late = gossip.delays.is_delayed
-        own_norm = torch.nn.utils.get_total_norm([view[0] for view in self.gradients.views])
-        is_late = gossip.begin_step(loss, may_delay)
+        defers_mean = may_delay and gossip.delays.defers_mean
+        own_norm = torch.nn.utils.get_total_norm([view[0] for view in self.gradients.views]) if defers_mean else None
+        is_late = gossip.begin_step(may_delay, self._clip_norm)
         timing = getattr(self.mixer, "after_backward", None) if is_late or follows_late else None
         with timing(is_late) if timing else nullcontext():
             self.transform_gradient(self.gradients.values)
         self._mark_present()
         if (factors := self.clip_gradients()) is not None:
             gossip.clip_factor = float(factors[0])
-        self.unclipped_norms = own_norm[None]
+        if own_norm is not None:
+            self.unclipped_norms = own_norm[None]
 
         def update() -> None:
             self.optimizers.update(calls_hooks=not may_delay)

@@ -3,8 +3,8 @@
 The last declared backward pass ends with the mean, so there is usually nothing to do. These functions average gradients
 that are still local, such as assigned ones. Inside `no_sync`, and until the declared passes are complete, they do not.
 
-Ranks that gossip keep their own gradients. Without a graph, these functions leave them as they are, and the step clips
-the mean once it has arrived. On a graph and with SGD, they clip by the factor that clips the mean.
+While steps are late, these functions leave a rank's own gradients as they are, and the step clips the mean once it has
+arrived. On a graph and with SGD, they clip by the factor that clips the mean.
 """
 
 from __future__ import annotations
@@ -13,18 +13,17 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.gossip import Gossip
 from hvd_gossip.comm.runtime import job, stall
 from hvd_gossip.mean_gradients.votes import Call
 from hvd_gossip.torch.engine.backward_passes import Stage
-from hvd_gossip.torch.engine.deferred_clipping import Norm
 from hvd_gossip.torch.engine.gradient_warnings import OWN_NORM
+from hvd_gossip.torch.engine.plain_loop import Norm
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.short_group import ShortGroup
 from hvd_gossip.torch.graph_clipping import clip_on_graphs
@@ -59,6 +58,8 @@ def wrap_functions() -> None:
         wrap_gradient_function(torch.nn.utils.clip_grad_norm_, clipping_mean)
         wrap_gradient_function(torch.nn.utils.clip_grad_value_, clipping_mean)
         wrap_gradient_function(torch.nn.utils.get_total_norm, noting_norm)
+        # The last of these is called first.
+        call_before_clipping(leave_to_plain_loop)
         call_before_clipping(note_clipping)
         call_before_clipping(clip_own_gradients)
     with patching("GradScaler.unscale_", "Call optimizer.synchronize() before you unscale gradients"):
@@ -80,7 +81,8 @@ def takes_mean(runner: OptimizerRunner) -> bool:
 def runners_of(parameters: Sequence[Tensor]) -> Iterator[OptimizerRunner]:
     """Yield the runners with a mean gradient that train any of these parameters."""
     for runner in filter(takes_mean, runners_in_use()):
-        if not runner.parameters.whole_ids.isdisjoint(map(id, parameters)):
+        is_clipping = (loop := runner.engine.plain_loop) and loop.is_clipping
+        if not is_clipping and not runner.parameters.whole_ids.isdisjoint(map(id, parameters)):
             yield runner
 
 
@@ -149,9 +151,7 @@ def clip_own_gradients(parameters: list[Tensor], limit: float | Tensor, norm: Te
     """Pass a call of `clip_grads_with_norm_` on to the runners that take allreduce's step sizes."""
     if not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
         return
-    measured = _last_norm if _last_norm and _last_norm.value is norm else Norm(norm, 2.0, None)
-    clip_on_graphs(runners_in_use(), parameters, limit, norm, measured.type)
-    defer_clipping(parameters, limit, measured)
+    clip_on_graphs(runners_in_use(), parameters, limit, norm, describe_norm(norm).type)
 
 
 @disable_dynamo
@@ -160,20 +160,22 @@ def note_value_clipping(parameters: list[Tensor], limit: float) -> None:
         clip_on_graphs(runners_in_use(), parameters, limit)
 
 
-def defers_clipping(runner: OptimizerRunner) -> bool:
-    """Return whether a runner gossips without a graph, and has yet to take the mean."""
-    is_current = not runner.backward_passes.is_superseded
-    return isinstance(runner.algorithm, Gossip) and is_current and not runner.gradient_probe.deferred.has_mean
+def describe_norm(norm: Tensor) -> Norm:
+    return _last_norm if _last_norm and _last_norm.value is norm else Norm(norm, 2.0, None)
 
 
 @disable_dynamo
-def defer_clipping(parameters: list[Tensor], limit: float | Tensor, norm: Norm | None = None) -> None:
-    """Leave the clipping of the gradients that gossip averages to its step, and remove their parameters from a list."""
-    for runner in runners_in_use():
-        probe = runner.gradient_probe
-        if not defers_clipping(runner) or not probe.deferred.concerns(parameters) or not probe.clips_whole_gradient():
+def leave_to_plain_loop(parameters: list[Tensor], limit: float | Tensor, norm: Tensor | None) -> None:
+    """Empty the list of a call if gossip makes it instead, because it may have to wait for a late mean."""
+    for runner in runners_of(parameters):
+        if not (loop := runner.engine.plain_loop) or runner.backward_passes.clips_own:
             continue
-        parameters[:] = probe.deferred.add(parameters, float(limit), norm)
+        if norm is not None and not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
+            is_taken = loop.read_norm(parameters, limit, norm)
+        else:
+            is_taken = loop.take_clipping(parameters, float(limit), None if norm is None else describe_norm(norm))
+        if is_taken:
+            parameters.clear()
 
 
 @disable_dynamo
@@ -205,7 +207,7 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
         if name == "clip_grad_value_" and listed and may_break_graph():
             limit = arguments[0] if arguments else options["clip_value"]
             note_value_clipping(listed, limit)
-            defer_clipping(listed, limit)
+            leave_to_plain_loop(listed, limit, None)
             if all(parameter.grad is None for parameter in listed):
                 return None
         # PyTorch warns of an empty generator.
@@ -236,6 +238,8 @@ def unscaling_mean(unscale: Callable[..., None]) -> Callable[..., None]:
             # A scaler unscales only once per step, so no more passes follow.
             average(runner, "GradScaler.unscale_")
             runner.backward_passes.note_synchronized()
-        unscale(self, optimizer, *arguments, **options)
+        loop = runner.engine.plain_loop if is_in_use else None
+        with loop.allowing_writes() if loop else nullcontext():
+            unscale(self, optimizer, *arguments, **options)
 
     return unscale_mean

@@ -43,7 +43,6 @@ __all__ = [
     "TorchDispatchMode",
     "allgather_vector",
     "backward_id",
-    "backward_loss",
     "blocking_call",
     "broadcast_buffers_early",
     "call_after_backward",
@@ -274,9 +273,6 @@ def outside_transforms() -> AbstractContextManager[Any]:
 
 # Autograd
 
-BACKWARD = Tensor.backward.__code__
-
-
 backward_id: Callable[[], int] = torch._C._current_graph_task_id
 """Returns a number that grows with each backward pass, including nested ones, or -1 outside of a pass."""
 
@@ -294,23 +290,6 @@ def has_several_gradient_hooks(parameter: Tensor) -> bool:
 def main_frame() -> FrameType | None:
     """Return the frame that the main thread is running."""
     return sys._current_frames().get(threading.main_thread().ident or 0)
-
-
-def backward_loss() -> Tensor | None:
-    """Within a backward pass, return the scalar whose `backward` the script has called, or None if there is none."""
-    # On a GPU, hooks run in a thread of the autograd engine, while the script's thread waits.
-    # A variable that held this frame would be a reference cycle, which keeps the callers' tensors alive.
-    frames = _backward_frames(inspect.currentframe()) or _backward_frames(main_frame())
-    if not frames:
-        return None
-    # Reentrant checkpoints start passes of their own within the script's.
-    arguments = frames[-1].f_locals
-    is_plain = type(arguments["self"]) is Tensor and arguments["gradient"] is None
-    return arguments["self"].reshape(()) if is_plain else None
-
-
-def _backward_frames(newest: FrameType | None) -> list[FrameType]:
-    return [frame for frame, _ in traceback.walk_stack(newest) if frame.f_code is BACKWARD] if newest else []
 
 
 @disable_dynamo

@@ -78,13 +78,13 @@ def test_mixed_precision_trains_the_model_of_float32_on_uneven_shards(train, met
 
 
 @pytest.mark.parametrize("method", ["allreduce", "int4", "gossip"])
-def test_an_overflow_lowers_the_scale_of_those_who_share_the_gradient(here, configure, method):
+def test_an_overflow_lowers_the_scale_of_all_that_wait_for_the_mean(here, configure, method):
     trainer = run.build_trainer(configure("run", precision="fp16", **(METHODS | ROUNDED)[method]), here)
     trainer.backend._scaler.update(64.0)
     factors = iter([1, torch.inf] if here.rank == 0 else [])
     next(trainer.backend.model.parameters()).register_hook(lambda gradient: gradient * next(factors, 1))
     scales = [state["scaler"]["scale"] for state in last_states(trainer.run())]
-    assert scales == [32] + [64 if method == "gossip" else 32] * (here.size - 1)
+    assert scales == [32] * here.size
 
 
 # How far asynchronous replicas drift in these few steps depends on the machine's load.

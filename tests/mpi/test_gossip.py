@@ -14,7 +14,7 @@ from small_regression import OPTIMIZERS, batch, build_model, flat, gossip_refere
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.gossip import SHORT_PAUSE
+from hvd_gossip.algorithms.gossip import PAUSE_GROWTH, SHORT_PAUSE
 from hvd_gossip.sim import Simulator
 
 pytestmark = [
@@ -139,7 +139,7 @@ def test_a_late_step_and_its_clipping_wait_for_no_rank_and_leave_the_gradient_al
 
 
 @pytest.mark.usefixtures("always")
-@pytest.mark.parametrize("way", ["closure", "scaler", "accumulation", "synchronize", "edit", "gradients in place"])
+@pytest.mark.parametrize("way", ["closure", "scaler", "accumulation", "synchronize", "read", "gradients in place"])
 def test_other_ways_to_step_give_the_same_model(way):
     script = Script(dtype=torch.float32, backward_passes_per_step=1 + (way == "accumulation"))
     optimizer = script.optimizer
@@ -147,13 +147,13 @@ def test_other_ways_to_step_give_the_same_model(way):
 
     def backward(step):
         optimizer.zero_grad(set_to_none=way != "gradients in place")
-        for part in {"accumulation": (0.5, 0.5), "edit": (4.0,)}.get(way, (1.0,)):
+        for part in (0.5, 0.5) if way == "accumulation" else (1.0,):
             scaler.scale(part * script.loss(step)).backward()
         if way == "synchronize":
             optimizer.synchronize()
         scaler.unscale_(optimizer)
-        for parameter in script.model.parameters() if way == "edit" else ():
-            parameter.grad /= 4
+        for limit in (math.inf, 1e9) if way == "read" else ():
+            nn.utils.clip_grad_norm_(script.model.parameters(), limit)
         nn.utils.clip_grad_norm_(script.model.parameters(), 0.3)
 
     for step in range(10):
@@ -193,17 +193,7 @@ def test_all_ways_of_clipping_act_on_the_mean(way):
             return flat(model)
 
     expected = trained(is_alone=True)
-    # Each of two optimizers estimates the other's part of the norm.
-    assert (trained(is_alone=False) - expected).norm() < (0.1 if way == "two optimizers" else 1e-9) * expected.norm()
-
-
-def test_sgd_must_not_be_clipped_by_hand():
-    script = Script("sgd", width=101)
-    script.backward(0)
-    for parameter in script.model.parameters():
-        parameter.grad.clamp_(-1e-3, 1e-3)
-    with pytest.raises(ValueError, match="clip_grad_norm_"):
-        script.optimizer.step()
+    assert (trained(is_alone=False) - expected).norm() < 1e-9 * expected.norm()
 
 
 @pytest.mark.usefixtures("always")
@@ -258,7 +248,7 @@ def test_a_write_reaches_all_ranks_and_steps_block_for_a_while(writers, when):
     if when == "after the backward pass":
         write()
     script.optimizer.step()
-    are_late = late_steps(script, range(SHORT_PAUSE + 2))
+    are_late = late_steps(script, range(PAUSE_GROWTH * SHORT_PAUSE + 2))
     assert not are_late[0] and are_late[-1]
     assert flat(script.model).eq(2).all()
     script.check_agreement()
@@ -275,6 +265,17 @@ def test_the_average_shows_and_keeps_the_write_of_one_rank(algorithm):
         nn.init.constant_(parameter, 2.0)
     assert script.common().eq(2).all()
     assert script.train(range(6, 9)).eq(2).all()
+
+
+@pytest.mark.parametrize("algorithm", ["gossip", "mean"])
+@pytest.mark.filterwarnings("ignore:The replicas have drifted apart")
+def test_a_write_through_data_on_one_rank_reaches_all_in_the_next_blocking_step(algorithm):
+    script = Script("sgd", algorithm=algorithm)
+    script.train(range(10))
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    for parameter in script.model.parameters() if hvd.rank() == hvd.size() - 1 else ():
+        parameter.data.fill_(2.0)
+    assert script.train([10]).eq(2).all()
 
 
 @pytest.mark.usefixtures("always")
@@ -337,7 +338,8 @@ def test_an_overflow_never_reaches_the_common_state(compression, overflows):
         assert flat(script.model).isfinite().all()
     script.check_agreement()
     assert script.common().isfinite().all()
-    assert script.optimizer.state[script.model[0].weight]["step"] == (7 if overflows == "everywhere" else 10)
+    # The first step blocks, so all ranks skip it together.
+    assert script.optimizer.state[script.model[0].weight]["step"] == (7 if overflows == "everywhere" else 9)
 
 
 @pytest.mark.usefixtures("early")
@@ -426,6 +428,33 @@ def test_a_change_of_the_parameters_or_the_graph_keeps_the_late_mean(change):
     else:
         script.optimizer.set_graph("ring")
     torch.testing.assert_close(script.train(range(7, 10)), twin.common())
+
+
+@pytest.mark.usefixtures("always")
+@pytest.mark.parametrize("kind", ["cosine", "one cycle"])
+def test_late_steps_go_on_with_one_schedule_after_a_rank_has_joined(kind):
+    """The gradients do not depend on the weights, so the common model is that of the mean."""
+
+    def train(algorithm):
+        weights = nn.ParameterList([torch.zeros(5, dtype=torch.float64)])
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, 0.1, momentum=0.5), algorithm=algorithm)
+        schedulers = torch.optim.lr_scheduler
+        one_cycle = partial(schedulers.OneCycleLR, max_lr=0.1, total_steps=50)
+        scheduler = (partial(schedulers.CosineAnnealingLR, T_max=50) if kind == "cosine" else one_cycle)(optimizer)
+        for steps in (1 + (hvd.rank() > 0), 20):
+            for _ in range(steps):
+                optimizer.zero_grad()
+                ((1 + hvd.rank()) * weights[0].sum()).backward()
+                optimizer.step()
+                scheduler.step()
+            is_late = optimizer.gossip.feedback.is_delayed
+            hvd.join()
+        with hvd.averaged(weights):
+            return flat(weights), is_late
+
+    found, is_late = train(LATE)
+    assert is_late
+    torch.testing.assert_close(found, train("mean")[0])
 
 
 @pytest.mark.usefixtures("always")

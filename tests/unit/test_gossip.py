@@ -13,7 +13,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from torch import nn, optim
 
 from hvd_gossip.algorithms import algorithm, look_ahead
-from hvd_gossip.algorithms.gossip import FIRST_PAUSE, SHORT_PAUSE, Delays, Excess
+from hvd_gossip.algorithms.gossip import FIRST_PAUSE, LIMIT_PER_TOLERANCE, SHORT_PAUSE, Delays, Excess
 from hvd_gossip.cli.main import main
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train.optimizers import MuonWithAdamW
@@ -155,7 +155,7 @@ def follow_rule(excess_of, steps):
         delays.count_step(delays.allows_late_step)
         are_late.append(delays.is_delayed)
         if run:
-            delays.observe(Excess(run, 4 * TOLERANCE * excess_of(step, run), 2.0), TOLERANCE)
+            delays.observe(Excess(run, LIMIT_PER_TOLERANCE * TOLERANCE * excess_of(step, run), 1.0), TOLERANCE)
     return are_late
 
 
@@ -220,6 +220,30 @@ def test_the_model_is_that_of_allreduce_at_any_scale_of_the_loss(scale):
             return float(loss(sim.stack.averaged(), *batch(999, 2000)))
 
     assert final_loss(LATE) < 1.02 * final_loss("allreduce")
+
+
+def test_neither_the_scale_of_the_loss_nor_a_constant_changes_which_steps_are_late(monkeypatch):
+    def late_steps(scale, constant):
+        factory = partial(optim.SGD, lr=0.125 / scale, momentum=0.9)
+        sim = Simulator(build_model(), 4, factory, lambda *a: scale * loss(*a) + constant, algorithm=LATE)
+        return train(sim, range(40))
+
+    begin_early(monkeypatch.setattr)
+    expected = late_steps(1, 0)
+    assert 0 < sum(expected) < 30
+    assert late_steps(1, 100) == late_steps(1024, 0) == expected
+
+
+def test_an_outlier_enters_the_look_ahead_with_a_few_times_the_usual_norm(monkeypatch):
+    always_delay(monkeypatch.setattr)
+    sim = Simulator(build_model(), 3, partial(optim.SGD, lr=0.01), loss, algorithm=LATE, clip_norm=1.0)
+    train(sim, range(5))
+    before = flat(sim.stack.averaged())
+    inputs, targets = batch(5, 3)
+    targets[1, 0] = 1e6
+    sim.step((inputs, targets))
+    assert sim.feedback.is_delayed
+    assert (replicas(sim) - before).norm(dim=1).max() < 0.06
 
 
 @pytest.mark.parametrize(

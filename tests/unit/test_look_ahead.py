@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from hvd_gossip.algorithms.look_ahead import excess_loss, look_ahead
+from hvd_gossip.algorithms.look_ahead import inner_product, look_ahead
 
 
 @pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
@@ -20,4 +20,4 @@ def test_a_parameter_that_is_listed_twice_looks_ahead_as_it_steps():
 @pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr], ids=str)
 def test_the_excess_loss_of_a_sparse_gradient(layout):
     gradient = torch.eye(2).to_sparse(layout=layout)
-    assert excess_loss([torch.full((2, 2), 3.0)], [torch.ones(2, 2)], [gradient]) == 2
+    assert inner_product([gradient], [torch.full((2, 2), 3.0)], [torch.ones(2, 2)]) == 4

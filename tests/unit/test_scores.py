@@ -117,7 +117,8 @@ options.update(models=dict(bias=lambda: nn.Conv1d(1, 2, 1)), recipe=Recipe(epoch
 @pytest.mark.parametrize(
     "options",
     [
-        "--algorithm=gossip:delay=true",
+        # A blocking step divides by its own count of labels, as allreduce does.
+        "--algorithm=gossip:delay=true,tolerance=100",
         "--graph=ring",
         "--algorithm=adpsgd",
         "--algorithm=allreduce --on_failure=continue",

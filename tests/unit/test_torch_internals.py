@@ -267,15 +267,6 @@ def test_main_frame():
     assert internals.main_frame().f_back.f_code.co_name == "test_main_frame"
 
 
-def test_backward_loss():
-    weight = nn.Parameter(torch.ones(2))
-    seen = []
-    weight.register_post_accumulate_grad_hook(lambda _: seen.append(internals.backward_loss()))
-    (3 * weight).sum().backward()
-    weight.sum().backward(torch.tensor(2.0))
-    assert [*seen, internals.backward_loss()] == [6, None, None]
-
-
 def test_call_before_clipping(monkeypatch):
     # This restores PyTorch's own function afterwards.
     (cell,) = nn.utils.clip_grads_with_norm_.__closure__

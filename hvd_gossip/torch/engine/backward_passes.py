@@ -56,6 +56,7 @@ class Listener(Protocol):
     def after_backward(self) -> None: ...
     def discard_gradients(self) -> None: ...
     def take_back_sum(self) -> None: ...
+    def make_way(self) -> None: ...
 
 
 class BackwardPasses:
@@ -72,7 +73,7 @@ class BackwardPasses:
         is_strict: Whether extra passes and discarded gradients raise an error.
         allows_discarding: Whether gradients may be discarded although `is_strict` is set.
         ends_with_mean: Whether the last declared pass ends with the mean, and PyTorch's clipping takes it if none has.
-            Extra passes are then accepted although `is_strict` is set.
+            Extra passes are then accepted although `is_strict` is set. Late steps of gossip only defer that mean.
         is_shared: Whether several ranks step with the same gradient.
         warnings: Warns about what the script does to shared gradients.
         is_unused: Whether no step has followed the last backward pass.
@@ -91,7 +92,6 @@ class BackwardPasses:
         self.is_local = False
         self.is_strict = True
         self.allows_discarding = False
-        self._takes_mean = False
         self.ends_with_mean = False
         self.is_shared = False
         self.warnings = GradientWarnings()
@@ -118,8 +118,7 @@ class BackwardPasses:
     def follow(self, method: Algorithm) -> None:
         """Hold the script to the rules of a method."""
         self.is_shared = has_equal_replicas(method)
-        self.ends_with_mean = self.is_shared and isinstance(method, MeanGradients)
-        self._takes_mean = isinstance(method, MeanGradients)
+        self.ends_with_mean = isinstance(method, MeanGradients)
 
     def watch(self, parameters: Sequence[Tensor]) -> None:
         """Count the gradients of these parameters from now on. The passes so far still belong to the next step."""
@@ -261,7 +260,7 @@ class BackwardPasses:
     @property
     def is_skipping(self) -> bool:
         """Whether the script may go on without a step for its last gradient."""
-        return self.is_unused and (self.allows_discarding or self._takes_mean or not self._counts)
+        return self.is_unused and (self.allows_discarding or self.ends_with_mean or not self._counts)
 
     @property
     def are_complete(self) -> bool:
@@ -293,11 +292,10 @@ class BackwardPasses:
         """Whether a newer optimizer has been made for some of the parameters."""
         return self._is_superseded
 
-    def take_back_sums(self) -> None:
-        """Let the newer optimizers of these parameters give up a sum over the ranks, which this one takes itself."""
-        for key in self._hooks if self._is_superseded else ():
-            if (watcher := _watchers.get(key, self)) is not self and (listener := watcher._listener()):
-                listener.take_back_sum()
+    def newer_listeners(self) -> list[Listener]:
+        """Return the listeners of the newer optimizers of these parameters, in the same order on all ranks."""
+        watchers = dict.fromkeys(_watchers.get(key, self) for key in self._hooks) if self._is_superseded else {}
+        return [listener for watcher in watchers if watcher is not self and (listener := watcher._listener())]
 
     @property
     def clips_own(self) -> bool:
@@ -365,7 +363,7 @@ class BackwardPasses:
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        is_allowed = not self.is_strict or self.allows_discarding or self._takes_mean or self._is_in_step
+        is_allowed = not self.is_strict or self.allows_discarding or self.ends_with_mean or self._is_in_step
         if any(self._counts.values()) and not is_allowed:
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "

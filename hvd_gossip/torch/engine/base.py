@@ -30,6 +30,7 @@ from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.meetings import Meetings
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
+from hvd_gossip.torch.engine.plain_loop import PlainLoop
 
 __all__ = ["Closure", "Engine", "Owner", "Update"]
 
@@ -84,6 +85,7 @@ class Engine(ABC):
         waits_for_neighbors: whether a step may need steps of other ranks.
         shares_gradients: whether several ranks step with the same gradient, although the method is decentralized.
         is_stepping: whether it is inside a step that must not be begun again.
+        plain_loop: watches the script, if steps may be late.
     """
 
     mixer: RankMixer
@@ -91,6 +93,7 @@ class Engine(ABC):
     waits_for_neighbors = True
     shares_gradients = False
     is_stepping = False
+    plain_loop: PlainLoop | None = None
 
     def __init__(self, runner: Owner) -> None:
         self._runner = runner
@@ -192,6 +195,9 @@ class Engine(ABC):
 
     def take_back_sum(self) -> None:
         """Turn a sum over the ranks that has been taken before the step into this rank's share of it."""
+
+    def make_way(self) -> None:
+        """Prepare for the step of an older optimizer of the same parameters, on all ranks together."""
 
     def hide_mean(self) -> bool:
         """Prepare to step for other ranks. Return whether the gradients are a mean that these ranks hold too."""

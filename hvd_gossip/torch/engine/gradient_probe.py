@@ -1,19 +1,15 @@
-"""The loss of a step, and the calls with which the script has clipped its gradient. Gossip and the gain need them."""
+"""The calls with which a script has clipped its own gradient on a graph. The gain and the common factor need them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from hvd_gossip.mean_gradients.edit_check import EditCheck
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
-from hvd_gossip.torch.engine.deferred_clipping import DeferredClipping
-from hvd_gossip.torch.engine.non_finite import loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
-from hvd_gossip.utils.torch_internals import backward_loss
 
 __all__ = ["Clip", "GradientProbe"]
 
@@ -40,16 +36,12 @@ class GradientProbe:
         passes: its backward passes.
 
     Attributes:
-        loss: the magnitude of the loss of the next step, or None.
         first_clip: the first call that has clipped the complete gradient of the next step, or None.
         clips_own: whether this rank keeps its own factors in the next step, as when it clips each sample.
-        deferred: the calls that gossip applies to the mean.
     """
 
     def __init__(self, parameters: OptimizerParameters, passes: BackwardPasses) -> None:
-        self.loss: Tensor | None = None
         self.first_clip: Clip | None = None
-        self.deferred = DeferredClipping(parameters)
         self._parameters = parameters
         self._passes = passes
         self.clips_own = False
@@ -66,21 +58,6 @@ class GradientProbe:
     def forget_clipping(self) -> None:
         """Forget the calls so far, because their gradient was incomplete or has been discarded."""
         self.first_clip = None
-        self.deferred.forget()
-
-    def take_loss(self) -> None:
-        """Take the loss of the backward pass that is ending."""
-        if (loss := backward_loss()) is not None:
-            # The mean over a batch without labels is NaN, but its gradient is zero.
-            magnitude = loss.detach().abs().float().nan_to_num(0.0, torch.inf)
-            # Accumulated gradients belong to the sum of their losses.
-            self.loss = magnitude if self.loss is None else self.loss + magnitude.to(self.loss.device)
-
-    def unscale(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the factor of a GradScaler out of the loss."""
-        if self.loss is not None:
-            scale = loss_scale(optimizer)
-            self.loss = None if scale is None else self.loss / scale.to(self.loss.device)
 
     def concerns(self, parameters: Sequence[Tensor]) -> bool:
         """Return whether a call for some of the optimizer's parameters includes any of `clipped_together`."""

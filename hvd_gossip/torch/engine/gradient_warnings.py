@@ -51,8 +51,8 @@ OWN_NORM = (
     "optimizer.synchronize() before you take their norm, or clip inside `with optimizer.no_sync():`."
 )
 SCALES_DIFFER = (
-    "The ranks have different loss scales, as they may after hvd.join(). All skip this update, and continue from the "
-    "smallest scale."
+    "The ranks have different loss scales, as they may after hvd.join() or late steps. All skip this update, and "
+    "continue from the smallest scale."
 )
 EDITED = (
     "The gradients were changed before they were averaged. To change or clip the mean, call optimizer.synchronize() "

@@ -171,7 +171,8 @@ class OptimizerRunner:
         self.backward_passes.remember_captured_gradients()
         announce_step(self._number, self.step_count + 1)
         self._has_begun_step = True
-        self.backward_passes.take_back_sums()
+        for newer in self.backward_passes.newer_listeners():
+            newer.make_way()
         self._follow_script()
 
     def _follow_script(self) -> None:
@@ -240,8 +241,6 @@ class OptimizerRunner:
         self.gradient_probe.forget_clipping()
         if self.methods.running == self.method:
             self.engine.after_backward()
-        elif self.method.may_delay:
-            self.gradient_probe.take_loss()
         if self.backward_passes.ends_with_mean and not self.backward_passes.are_incomplete and not self.is_shut_down:
             self.meetings.meet_after_backward()
 
@@ -260,9 +259,14 @@ class OptimizerRunner:
         self._world.check_in_use()
         if self.engine.has_mean():
             return
+        if (loop := self.engine.plain_loop) and loop.defers_mean:
+            loop.note_own_gradients()
+            loop.watch()
+            return
         self.backward_passes.check_cuda_graphs(self.mixers.overlaps)
         self.backward_passes.remember_captured_gradients()
-        self.backward_passes.take_back_sums()
+        for newer in self.backward_passes.newer_listeners():
+            newer.take_back_sum()
         self._meet(call)
 
     def _meet(self, call: Call) -> None:
@@ -276,6 +280,11 @@ class OptimizerRunner:
     def take_back_sum(self) -> None:
         """Leave the sum over the ranks to an older optimizer of the same parameters."""
         self.engine.take_back_sum()
+
+    def make_way(self) -> None:
+        """Leave the gradients and the parameters to such an optimizer, which begins its step."""
+        self.engine.take_back_sum()
+        self.engine.make_way()
 
     def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:
         """Do what comes before this rank's gradients are used, or are exchanged and enter an algorithm's state."""

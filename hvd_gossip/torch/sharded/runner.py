@@ -197,7 +197,7 @@ class ShardedGossipEngine(GossipEngine, ShardedMeanEngine):
     def _receive(self, report: Report) -> None:
         super()._receive(report)
         if self.bits:
-            self._runner.average_plain_gradients([copy for copy in self._common if not is_sharded(copy)])
+            self._runner.average_plain_gradients([copy for copy in self._common.tensors if not is_sharded(copy)])
 
     def _local_parts(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         return [Shard(tensor) if is_sharded(tensor) else tensor for tensor in tensors]

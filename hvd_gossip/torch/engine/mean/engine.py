@@ -112,19 +112,15 @@ class MeanEngine(Engine):
             self._network = network
             parameters = dict(zip(self._parameters.positions, tensors, strict=True))
             self.agreement = Agreement(self._world, parameters, self._parameters.wholes, network, self._runner.scale)
-        self._configure(self.agreement)
+        meetings = self._runner.meetings
+        meetings.agree_on_count(self._world)
+        self.agreement.count_meeting = meetings.count
+        self.agreement.reducer.check_only_versions()
+        self.agreement.reducer.rounds.waiting_in_pass = meetings.waiting_in_hook
         self.agreement.reducer.loaded = self._loaded
         self.agreement.reducer.adopt_loaded_buckets(self._world)
         self._loaded = None
         self.feedback = ConstantFeedback()
-
-    def _configure(self, agreement: Agreement) -> None:
-        """Prepare a new agreement for the point at which this method averages."""
-        meetings = self._runner.meetings
-        meetings.agree_on_count(self._world)
-        agreement.count_meeting = meetings.count
-        agreement.reducer.check_only_versions()
-        agreement.reducer.rounds.waiting_in_pass = meetings.waiting_in_hook
 
     def _disconnect(self) -> None:
         if self.agreement:
@@ -171,7 +167,7 @@ class MeanEngine(Engine):
     def discard(self) -> None:
         self._stepped = None
         self._noted_pass = self._passes.count
-        if self.agreement and self._runner.is_idle and self._passes.ends_with_mean:
+        if self.agreement and self._runner.is_idle:
             self.agreement.reducer.forget_gradients()
         elif self.agreement:
             self._next_pass.cancel()
@@ -252,12 +248,16 @@ class MeanEngine(Engine):
             self._agree()
         runner.step_count += 1
         self._parameters.trained.end_step(runner.step_count, runner.step_count)
-        self._replicas.end_step(self._parameters.tensors)
+        self._replicas.end_step(self._parameters.tensors, self._looks_for_hidden_writes)
         if self._passes.ends_with_mean:
             # One small gradient shows whether the script has gone on to the next batch.
             first = next((whole for whole in self._by_size if whole.grad is not None), None)
             self._stepped = None if first is None else Stamps([first])
         return result
+
+    @property
+    def _looks_for_hidden_writes(self) -> bool:
+        return not self._is_alone and self._runner.may_edit_gradients
 
     def _evaluate(self, closure: Closure) -> Any:
         passes = self._passes
@@ -304,6 +304,7 @@ class MeanEngine(Engine):
         if tally.anyone.is_before_step:
             self._raise(self._take_mistake(agreement))
         self._refuse(self._find_mistake(agreement, tally))
+        self._after_mean()
         runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, tally.replicas_differ)
         if tally.options_differ:
             self._replicas.share_options(optimizer, runner.idle_steps)
@@ -316,6 +317,9 @@ class MeanEngine(Engine):
         if has_scaler and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips
+
+    def _after_mean(self) -> None:
+        """Is called when all ranks have met in the step, before their replicas are compared."""
 
     def _share_scale(self, agreement: Agreement, scale: Tensor | None) -> None:
         """Continue from the smallest loss scale. The mean has weighted the ranks by theirs, so it is of no use."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -11,10 +11,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.compression.fingerprints import checksums
+from hvd_gossip.compression.fingerprints import Fingerprints, checksums, take_fingerprints
 from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
 from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
+from hvd_gossip.utils.accelerator import HostCopy
 from hvd_gossip.utils.torch_internals import version_of
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -24,11 +25,41 @@ FIRST_CHECKS = 2
 """Replicas may differ without a warning in so many steps. Optimizer states that differ show only after an update."""
 
 
+class HiddenWrites:
+    """Finds the writes through `data`, which PyTorch does not count. On a GPU, the answer may come some steps later."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Take all writes so far for known."""
+        self._left: Fingerprints | None = None
+        self._changes = deque[HostCopy]()
+
+    def remember(self, parameters: Sequence[Tensor]) -> None:
+        """Note the values that a step has left."""
+        self._left = take_fingerprints(parameters)
+
+    def look(self, parameters: Sequence[Tensor]) -> None:
+        """Start to compare the values with these."""
+        if self._left:
+            pairs = zip(self._left.batches, take_fingerprints(parameters).batches, strict=True)
+            self._changes.extend(HostCopy((old != new).any()) for (_, old), (_, new) in pairs)
+        self._left = None
+
+    def take(self, waits: bool) -> bool:
+        """Return whether one of the comparisons that have ended since the last call has found a write."""
+        has_written = False
+        while self._changes and (waits or self._changes[0].has_arrived()):
+            has_written |= bool(self._changes.popleft().values())
+        return has_written
+
+
 class EqualReplicas:
     """Replaces the replicas by one of them if they differ.
 
-    Each step compares the writes that PyTorch has counted. Values take another pass, and a wait for a GPU. They are
-    compared after such a write, in the steps of `is_checked`, and for a while after the replicas have differed.
+    Each step compares what the ranks know of their own writes. Comparing their values takes a wait for a GPU. That is
+    done if the writes differ, in the steps of `is_checked`, and for a while after the replicas have differed.
 
     Args:
         world: the ranks.
@@ -43,6 +74,8 @@ class EqualReplicas:
         # The runner's step count will not do, because one rank alone may load another one.
         self._steps = 0
         self._versions: list[int] = []
+        self._hidden = HiddenWrites()
+        self._has_hidden_write = False
         self._paused_until = 0
         self._alert_until = 0
         self._pause = 0
@@ -55,6 +88,7 @@ class EqualReplicas:
         """Compare all values before the next update. If the optimizers' states differ, copy a replica in any case."""
         self._steps = 0
         self._versions = []
+        self._hidden.forget()
         self._paused_until = 0
         self._alert_until = 0
         self._states_differ |= states_differ
@@ -66,17 +100,19 @@ class EqualReplicas:
 
     def fingerprint(self, parameters: Sequence[Tensor], step_count: int) -> int | None:
         """Return a number that differs between replicas that may differ, or None while they are not compared."""
+        self._hidden.look(parameters)
+        self._has_hidden_write = self._hidden.take(waits=False)
         if self._steps < self._paused_until:
             return None
         values = checksums(parameters) if self.compares_values else []
-        return hash((step_count, *values, *self._count_writes(parameters)))
+        return hash((step_count, *values, self._has_hidden_write, *self._count_writes(parameters)))
 
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:
         return [version_of(parameter) - last for parameter, last in zip(parameters, self._versions, strict=False)]
 
     def has_written(self, parameters: Sequence[Tensor]) -> bool:
-        """Return whether PyTorch has counted a write since the last step."""
-        return any(self._count_writes(parameters))
+        """Return whether PyTorch has counted a write since the last step, or this step has found another one."""
+        return self._has_hidden_write or any(self._count_writes(parameters))
 
     @contextmanager
     def ignoring_writes(self, parameters: Sequence[Tensor]) -> Iterator[None]:
@@ -95,6 +131,7 @@ class EqualReplicas:
                 self._pause = 0
             return step_count
         values = (step_count, *checksums(parameters))
+        self._has_hidden_write |= self._hidden.take(waits=True)
         own = (hash(values), step_count, self.loaded_steps, self.has_written(parameters), self._states_differ)
         hashes, counts, loaded_steps, have_written, states_differ = zip(*self._world.allgather(own), strict=True)
         self._states_differ = False
@@ -144,9 +181,14 @@ class EqualReplicas:
             self._warnings.add(kind)
             warn_user(message, RuntimeWarning)
 
-    def end_step(self, parameters: Sequence[Tensor]) -> None:
+    def end_step(self, parameters: Sequence[Tensor], looks_for_hidden_writes: bool = False) -> None:
         """Count a step, after its update."""
         self._steps += 1
+        self._has_hidden_write = False
+        if looks_for_hidden_writes:
+            self._hidden.remember(parameters)
+        else:
+            self._hidden.forget()
         self._versions = list(map(version_of, parameters))
 
 

@@ -1,9 +1,11 @@
 """The steps of gossip without a graph on a rank. `hvd_gossip.algorithms.gossip` describes the method.
 
-Everything irregular has one answer: finish the late mean, make the replicas equal, and block for a while. That covers
-writes to the parameters, loaded states, and hyperparameters or clipping that differ between ranks. Such a *repair*
-needs all ranks, and in a late step none may wait for more than the others' reports. So it takes place at once if the
-step blocks or all ranks have written, and otherwise in the next step. Until then, a rank keeps what it has written.
+While steps block, they are those of `MeanEngine`. Only a plain loop goes on to *defer* the mean: its gradients stay its
+own until the step, which may then be late. All ranks begin and end that together, at the end of a step.
+
+Everything irregular has one answer: finish the late mean, make the replicas equal, and block for a while. Such a
+*repair* needs all ranks, and in a late step none may wait for more than the others' reports. So it takes place at once
+if the step blocks or is irregular on all ranks, and otherwise in the next step. Until then, a rank keeps its writes.
 """
 
 from __future__ import annotations
@@ -16,31 +18,37 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.feedback.optimizer_kinds import is_linear
-from hvd_gossip.algorithms.gossip import STATE_FORMAT, Delays, Excess, Gossip
-from hvd_gossip.algorithms.look_ahead import CommonStep, excess_loss, look_ahead, with_attributes_of
+from hvd_gossip.algorithms.gossip import LAST_STEPS, STATE_FORMAT, Delays, Excess, Gossip
+from hvd_gossip.algorithms.look_ahead import CommonStep, look_ahead
+from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
-from hvd_gossip.compression.fingerprints import Fingerprints, checksums, read_fingerprints, take_fingerprints
+from hvd_gossip.comm.transport.headers import Header
+from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.agreement import Agreement
-from hvd_gossip.mean_gradients.edit_check import EditCheck
-from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
+from hvd_gossip.mean_gradients.edits import CHECKED_EVERY
 from hvd_gossip.mean_gradients.reducer import Receiver
-from hvd_gossip.mean_gradients.votes import Tally
+from hvd_gossip.mean_gradients.votes import Call, Occasion
+from hvd_gossip.migrations.states import upgrade_gossip_of_rank
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.base import Closure, Owner, Update
-from hvd_gossip.torch.engine.deferred_clipping import DeferredCall, apply_calls, as_number
 from hvd_gossip.torch.engine.loaded_state import leader_of
+from hvd_gossip.torch.engine.mean.common_model import CommonModel
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
 from hvd_gossip.torch.engine.mean.equal_replicas import options_of
-from hvd_gossip.torch.engine.mean.reports import OwnReport, PendingReport, Report
-from hvd_gossip.torch.engine.mixing.clipping import CLIPPED_APART
-from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale, unscale
+from hvd_gossip.torch.engine.mean.reports import PURPOSE, Leader, OwnReport, PendingReport, Report
+from hvd_gossip.torch.engine.non_finite import gradients_of, unscale
+from hvd_gossip.torch.engine.plain_loop import Cause, ClipCall, PlainLoop
 from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
+from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.timer import Blocked, timer
-from hvd_gossip.utils.torch_internals import call_after_backward, calling_step_hooks, local_tensors, step_without_hooks
+from hvd_gossip.utils.torch_internals import calling_step_hooks, local_tensors, step_without_hooks
 
 __all__ = ["GossipEngine"]
+
+logger = get_logger(__name__)
+
+NOT_PLAIN = "Steps of gossip wait for the mean while the script %s. Only the steps of a plain loop can be late."
 
 
 class LateStep(NamedTuple):
@@ -48,25 +56,22 @@ class LateStep(NamedTuple):
 
     report: PendingReport
     update: CommonStep
+    clipping: ClipCall | None
     run: int
 
 
 class GossipEngine(MeanEngine):
-    """Takes blocking steps as `MeanEngine` does, and late ones where `Delays` allows them.
-
-    A rank's gradients stay its own until the step.
-    """
+    """Takes blocking steps as `MeanEngine` does, and late ones where `Delays` allows them."""
 
     agreement: Agreement
 
     def __init__(self, runner: Owner) -> None:
         super().__init__(runner)
         self._replicas.averages_writes = True
-        self._common: list[Tensor] = []
-        self._clip_calls: list[DeferredCall] = []
-        self._clip_factor: Tensor | float = 1.0
+        self._loop = PlainLoop(self._parameters, self._passes)
         self._saved: dict[str, Any] | None = None
-        self._watched_pass = 0
+        self._told: set[Cause] = set()
+        self._is_finite = True
         self._restart(Delays())
 
     def _restart(self, delays: Delays) -> None:
@@ -74,46 +79,58 @@ class GossipEngine(MeanEngine):
         with self._resources.collect():
             self._ranks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("reports"))
         self.feedback = self._delays = delays
+        self._leader = Leader()
+        self._opening: Header | None = None
         self._late: LateStep | None = None
         self._excess: Excess | None = None
-        self._left: Fingerprints | None = None
-        self._is_ahead = False
-        self._has_written = False
+        self._decrease: Tensor | float = 0.0
+        self._common = CommonModel(self._runner, self._loop)
         self._needs_repair = False
+
+    def open(self, method: Method) -> None:
+        super().open(method)
+        self.plain_loop = self._loop if method.may_delay else None
+        if not method.may_delay:
+            self._loop.stop_deferring()
+
+    def close(self) -> None:
+        super().close()
+        self._loop.stop_deferring()
 
     def _connect(self) -> None:
         feedback = self.feedback
         super()._connect()
         self.feedback = feedback
 
-    def _configure(self, agreement: Agreement) -> None:
-        agreement.edits = EditCheck(agreement.reducer.buckets, agreement.ranks)
-        self._runner.gradient_probe.restrict(agreement.edits)
-        agreement.loss_scale = partial(loss_scale_of, self._runner)
+    def _disconnect(self) -> None:
+        if self.agreement:
+            self._end_late_steps([Cause.PARAMETERS] if self._parameters.have_changed() else [])
+        self._common.tensors = []
+        super()._disconnect()
 
     @torch.no_grad()
-    def _disconnect(self) -> None:
+    def _end_late_steps(self, causes: Sequence[Cause]) -> None:
         self.finish_late_step()
+        self._pause_for(causes)
         if self._delays.is_delayed:
-            self._go_back(measures=False)
-            self._repair(self._needs_repair)
+            self._common.go_back(measures=False)
+            self._repair()
             self._delays.run = 0
-        elif self.agreement:
-            self._delays.interrupt()
-        self._common = []
-        self._left = None
-        super()._disconnect()
+        self._delays.interrupt()
+        self._common.left = None
+
+    def make_way(self) -> None:
+        self._loop.note(Cause.OPTIMIZERS)
+        if self._loop.defers_mean:
+            self._guard(partial(self._end_late_steps, [Cause.OPTIMIZERS]))
+            self._loop.stop_deferring()
 
     def recover(self) -> None:
         # The ranks may have died in different steps, so only the counts for this rank's records remain.
         self._restart(replace(Delays(), counted_steps=self._delays.counted_steps, late_steps=self._delays.late_steps))
         self._saved = None
+        self._loop.stop_deferring()
         super().recover()
-
-    @property
-    def _values(self) -> list[Tensor]:
-        """This rank's part of each trained parameter."""
-        return list(local_tensors(self._parameters.wholes))
 
     def _local_parts(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return objects whose `grad` is this rank's part of the gradient of each tensor."""
@@ -125,45 +142,50 @@ class GossipEngine(MeanEngine):
 
     # Gradients
 
-    @property
-    def _overlaps_backward(self) -> bool:
-        """Whether the next step is known to block, and no late mean is using the buckets."""
-        return not (self._plans_late_step or self._delays.is_delayed or self._saved is not None)
+    def note_pass(self) -> None:
+        self._loop.note_new_gradients()
+        super().note_pass()
+
+    def discard(self) -> None:
+        self._loop.note_new_gradients()
+        super().discard()
 
     def before_backward(self) -> Receiver | None:
-        if not self._overlaps_backward or self.agreement is None or self._world.is_freed:
+        if self._loop.defers_mean or self._saved is not None:
             return None
-        return self.agreement.reducer.begin_pass(self._passes.outside_no_sync)
+        receiver = super().before_backward()
+        if receiver and self.agreement.reducer.rounds.may_launch:
+            # The hooks wait for all ranks, of which one may wait for this.
+            self._open_step()
+        return receiver
 
-    def after_backward(self) -> None:
-        runner = self._runner
-        if not self._overlaps_backward:
-            runner.gradient_probe.take_loss()
+    def synchronize(self, call: Call) -> None:
+        loop = self.plain_loop if call.occasion is not Occasion.IDLE else None
+        if loop:
+            loop.note_own_gradients()
+        self._guard(self._open_step)
+        if not self._loop.defers_mean:
+            super().synchronize(call)
+        if loop:
+            loop.watch()
+
+    def _open_step(self) -> None:
+        """Defer the mean if all ranks have loaded a state that does so. Only a rank that has one waits to find out."""
+        if self._opening or not self._method.may_delay:
             return
-        # Other edits are averaged as they are, but SGD's steps would be too short if each rank clipped by hand.
-        checks = runner.may_edit_gradients and is_checked(runner.step_count) and is_linear(runner.user_optimizer)
-        if checks and not self._passes.are_incomplete:
-            # DistributedDataParallel writes its mean in a callback that it has queued after this one.
-            call_after_backward(partial(self._watch_gradients, self.agreement))
-
-    def _watch_gradients(self, agreement: Agreement) -> None:
-        assert agreement.edits is not None
-        self._watched_pass = self._passes.count
-        agreement.reducer.end_pass()
-        agreement.edits.watch(agreement.reducer.has_fingerprints, is_due=True)
-
-    def _forget_outdated_sample(self, agreement: Agreement) -> None:
-        """Take no later gradients for edits: those of incomplete, failed or compiled passes, and of CUDA graphs."""
-        if agreement.edits and (self._passes.count != self._watched_pass or self._passes.is_captured):
-            agreement.edits.forget()
+        is_open = self.agreement.reducer.rounds.is_open
+        would_defer = bool(self._saved and self._saved["ahead"]) and self.feedback.defers_mean and not is_open
+        self._opening = Header(self._ranks, {"blocks": not would_defer}, {})
+        if would_defer:
+            self._ranks.wait(self._opening.is_done, PURPOSE)
+            if not self._opening.any("blocks"):
+                self._loop.defers_mean = True
+                # Ranks that have joined may have been asked for this as for a meeting.
+                self._runner.meetings.count()
 
     def show_hidden_mean(self) -> None:
-        pass
-
-    def _find_mistake(self, agreement: Agreement, tally: Tally) -> str | None:
-        clipped = agreement.clipped_apart
-        agreement.clipped_apart = None
-        return None if clipped is None else CLIPPED_APART.format(self._parameters.names.get(id(clipped), "a parameter"))
+        if not self._loop.defers_mean:
+            super().show_hidden_mean()
 
     # The step
 
@@ -174,54 +196,83 @@ class GossipEngine(MeanEngine):
             return closure(), None
 
     def step(self, update: Update, closure: Closure | None) -> Any:
-        if not self._method.may_delay:
-            return super().step(update, closure)
+        loop = self._loop
+        if self._saved and not loop.defers_mean:
+            self._guard(self._open_step)
+        if not loop.defers_mean:
+            loop.close(self._runner.is_idle)
+            result = super().step(update, closure)
+            self._end_step()
+            return result
         optimizer = self._runner.user_optimizer
+        with loop.allowing_writes():
+            self._is_finite = not unscale(optimizer).overflow
+            if not self._is_finite:
+                torch._foreach_zero_(gradients_of(optimizer))
         with calling_step_hooks(optimizer):
+            loop.close(self._runner.is_idle)
             super().step(partial(timer.compute, step_without_hooks, optimizer), None)
-            if self._is_ahead or self._plans_late_step:
-                self._left = take_fingerprints(self._values)
+            self._end_step()
         return None
+
+    @property
+    def _defers_next_mean(self) -> bool:
+        return self._method.may_delay and self._delays.defers_mean
+
+    @property
+    def _looks_for_hidden_writes(self) -> bool:
+        return super()._looks_for_hidden_writes and not self._defers_next_mean
+
+    def _end_step(self) -> None:
+        loop = self._loop
+        loop.restart()
+        loop.defers_mean = self._defers_next_mean
+        loop.compares_values = self._delays.pause <= LAST_STEPS and self._runner.may_edit_gradients
+        self._opening = None
+        self._is_finite = True
+        if self._method.may_delay:
+            self._common.watch(compares_values=loop.defers_mean)
+
+    def _meet(self, agreement: Agreement, optimizer: Any) -> bool:
+        if not self._loop.defers_mean:
+            self._open_step()
+        return super()._meet(agreement, optimizer)
+
+    def _after_mean(self) -> None:
+        if self._loop.defers_mean:
+            return
+        if self._common.is_watching and self._replicas.has_written(self._parameters.tensors):
+            self._loop.note(Cause.WEIGHTS)
+        report = self._start_report().wait()
+        self._delays.count_step(is_late=False)
+        self._follow(report)
 
     @torch.no_grad()
     def _agree(self) -> bool:
         """Start the mean. Return True if the gradients now hold it, and the optimizer has to update with them."""
-        runner = self._runner
+        if not self._loop.defers_mean:
+            return super()._agree()
         self._awaits_closure = False
-        scaler = unscale(runner.user_optimizer)
-        if scaler.present:
-            runner.gradient_probe.unscale(runner.user_optimizer)
-        if scaler.overflow:
-            self.agreement.discard()
-            torch._foreach_zero_(gradients_of(runner.user_optimizer))
-        runner.inspect_gradients(are_exchanged=True)
-        updates = self._guard(partial(self._exchange, not scaler.overflow))
-        runner.gradient_probe.loss = None
-        runner.gradient_probe.deferred.has_mean = True
+        self._runner.inspect_gradients(are_exchanged=True)
+        updates = self._guard(self._exchange)
         self._passes.reset(Stage.FINAL)
         return bool(updates)
 
-    def _exchange(self, is_finite: bool) -> bool:
+    def _exchange(self) -> bool:
         self.finish_late_step()
-        pending = self._report(is_finite)
-        if self._loaded_fingerprint() and not pending.wait().loads_differ:
-            self._continue_from_saved()
-            pending = self._report(is_finite)
-        self.traffic.count_allreduce(torch.empty(pending.nbytes, dtype=torch.uint8, device="cpu"), self._ranks.size)
+        pending = self._start_report()
         delays = self._delays
         if self._excess:
             delays.observe(self._excess, self._tolerance)
             self._excess = None
         run = delays.run
-        if self._needs_repair or self._has_written or not self._plans_late_step:
-            report = pending.wait()
-            is_known_to_all = report.all_have_written or not self._plans_late_step
-            if self._needs_repair or (report.any_has_written and is_known_to_all):
-                self._repair(self._needs_repair or report.any_has_loaded)
-        is_late = self._plans_late_step
+        is_late = self._plans_late_step and not self._needs_repair
+        if pending.is_irregular and pending.wait().all_are_irregular:
+            is_late = False
         delays.count_step(is_late)
         if is_late:
-            self._begin_late_step(LateStep(pending, CommonStep(self._runner.user_optimizer), run), is_finite)
+            update = CommonStep(self._runner.user_optimizer)
+            self._begin_late_step(LateStep(pending, update, self._loop.last_call, run))
             return False
         return self._block(pending.wait(), run)
 
@@ -229,71 +280,87 @@ class GossipEngine(MeanEngine):
     def _tolerance(self) -> float:
         return cast("Gossip", self._method.algorithm).tolerance
 
-    def _report(self, is_finite: bool) -> PendingReport:
+    def _start_report(self) -> PendingReport:
+        pending = self._report()
+        if self._saved and not pending.wait().loads_differ:
+            self._continue_from_saved()
+            pending = self._report()
+        self.traffic.count_allreduce(torch.empty(pending.nbytes, dtype=torch.uint8, device="cpu"), self._ranks.size)
+        return pending
+
+    def _report(self) -> PendingReport:
         """Return to the common model, and tell the other ranks about this step."""
-        probe = self._runner.gradient_probe
-        excess = self._go_back()
-        kinds = self.agreement.reducer.kinds()
-        if is_finite and any(kinds):
-            # A rank without a gradient clips the mean as it did the last time.
-            self._clip_calls = probe.deferred.calls
+        runner = self._runner
+        loop = self._loop
+        excess = self._common.go_back(measures=loop.defers_mean)
+        causes = loop.find_causes() if self._method.may_delay else ()
         shards = self._ranks.size // self._world.size
-        compares = self._plans_late_step and self._delays.steps % CHECKED_EVERY == 0 and shards == 1
+        compares = loop.defers_mean and self._delays.steps % CHECKED_EVERY == 0 and shards == 1
+        options = options_of(runner.user_optimizer) if self._method.may_delay else {}
+        leading = self._leader.pack(self._ranks.rank, options)
+        is_idle_leader = bool(leading) and runner.is_idle and self._ranks.rank == self._leader.rank
         own = OwnReport(
-            is_finite=is_finite,
-            has_written=self._has_written,
+            is_finite=self._is_finite,
+            has_written=self._common.has_written,
+            causes=causes,
             loaded=self._loaded_fingerprint(),
-            options=hash(tuple(options_of(self._runner.user_optimizer).values())),
-            clipping=digest(self._clip_calls),
-            model=digest(checksums(self._values)) if compares else None,
-            kinds=[is_finite and kind for kind in kinds] if self._method.may_delay else (),
+            update=hash((*options.values(), is_idle_leader, digest(loop.last_call))),
+            model=digest(checksums(self._common.values)) if compares else None,
+            kinds=[self._is_finite and kind for kind in self.agreement.reducer.kinds()] if loop.defers_mean else (),
             excess=excess * shards,
-            loss=0.0 if probe.loss is None or not is_finite else float(probe.loss),
-            norm_ratio=probe.deferred.norm_ratio,
+            decrease=float(self._decrease) * shards,
+            options=leading,
         )
+        self._decrease = 0.0
         return PendingReport(self._ranks, own)
 
     def _block(self, report: Report, run: int) -> bool:
-        self._forget_outdated_sample(self.agreement)
-        self._meet(self.agreement, self._runner.user_optimizer)
-        if excess := excess_of(report, run):
+        """Take the mean in the step, because the script has not waited for it."""
+        if not self._needs_repair and (excess := excess_of(report, run)):
             self._delays.observe(excess, self._tolerance)
-        if report.updates_differ:
-            self._delays.interrupt()
-        if report.clipping_differs:
-            self._clip_calls = next(filter(None, self._ranks.allgather(self._clip_calls)))
-        self._runner.gradient_probe.deferred.has_mean = True
-        self._clip(self._parameters.wholes, report)
+        self._follow(report)
+        self._meet(self.agreement, self._runner.user_optimizer)
+        timer.compute(self._loop.clip_mean, self._loop.last_call, self._parameters.wholes)
         return report.any_is_finite
 
-    def _clip(self, tensors: Sequence[Tensor], report: Report) -> None:
-        means = dict(zip(self._parameters.positions, tensors, strict=True))
-        self._clip_factor = timer.compute(apply_calls, self._clip_calls, means, report.norm_ratio)
+    def _follow(self, report: Report) -> None:
+        """Act on the report of a blocking step, on all ranks together."""
+        self._pause_for(report.causes)
+        if self._needs_repair or report.any_has_written:
+            self._repair()
+        if report.updates_differ:
+            runner = self._runner
+            own = (runner.idle_steps, runner.is_idle, self._loop.last_call, options_of(runner.user_optimizer))
+            idle_steps, are_idle, calls, options = zip(*self._ranks.allgather(own), strict=True)
+            self._loop.last_call = calls[leader_of([not idle for idle in are_idle], list(map(bool, calls)))]
+            self._leader = self._leader.elect(leader_of([-steps for steps in idle_steps]), options)
+            self._delays.interrupt()
+
+    def _pause_for(self, causes: Sequence[Cause]) -> None:
+        if not (causes and self._method.may_delay):
+            return
+        pause = self._delays.pause
+        self._delays.wait_for_plain_loop()
+        if self._delays.pause > pause and self._told.isdisjoint(causes) and self._ranks.rank == 0:
+            self._told.update(causes)
+            logger.warning(NOT_PLAIN, causes[0].value)
 
     # Late steps
 
-    def _begin_late_step(self, late: LateStep, is_finite: bool) -> None:
+    def _begin_late_step(self, late: LateStep) -> None:
         reducer = self.agreement.reducer
         with profile_range("exchange"), self.traffic.timed():
             reducer.open()
             is_under_way = reducer.rounds.send_all()
         self._late = late
-        self._keep_as_common(self._values)
-        if is_finite:
-            factor = as_number(self._clip_factor) * self._runner.scale
+        self._common.keep(self._common.values)
+        if self._is_finite:
             with profile_range("update"):
-                timer.compute(look_ahead, self._runner.user_optimizer, factor)
+                timer.compute(look_ahead, self._runner.user_optimizer, *self._loop.clipping_ahead(self._runner.scale))
+        self._decrease = -self._common.inner_product()
         if not is_under_way:
             # Without overlap, the mean has to be taken while the gradients last.
             self.finish_late_step()
-
-    def _keep_as_common(self, values: Sequence[Tensor]) -> None:
-        if not self._common:
-            with torch.inference_mode(False):
-                wholes = self._parameters.wholes
-                self._common = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
-        torch._foreach_copy_(list(local_tensors(self._common)), list(values))
-        self._is_ahead = True
 
     @torch.no_grad()
     def finish_late_step(self) -> None:
@@ -305,55 +372,37 @@ class GossipEngine(MeanEngine):
             self.agreement.reducer.rounds.rest()
             report = late.report.wait()
             self._receive(report)
-        self._clip(self._common, report)
+        timer.compute(self._loop.clip_mean, late.clipping, self._common.tensors)
         if report.any_is_finite:
-            copies = dict(zip(map(id, self._parameters.wholes), self._common, strict=True))
-            with profile_range("update"), torch.inference_mode(False), torch.no_grad():
-                timer.compute(late.update.take, self._runner.user_optimizer, copies)
-        for copy in self._common:
+            late.update.replace_options(self._leader.unpack(report.options))
+            self._common.update(late.update)
+        for copy in self._common.tensors:
             copy.grad = None
         self._excess = excess_of(report, late.run)
         self._needs_repair = report.any_has_written or report.updates_differ
+        self._pause_for(report.causes)
 
     def _receive(self, report: Report) -> None:
         """Give the late mean to the common model."""
-        receivers = self._local_parts(self._common)
+        receivers = self._local_parts(self._common.tensors)
         self.agreement.reducer.receive_late(receivers, report.kinds, report.checksum, self._runner.scale)
 
-    def _find_writes(self) -> bool:
-        """Return whether the parameters hold a write that the common model lacks."""
-        if self._has_written or self._left is None:
-            return self._has_written
-        numbers = read_fingerprints(self._left, take_fingerprints(self._values))
-        return numbers[: self._left.length] != numbers[self._left.length :]
-
-    def _go_back(self, measures: bool = True) -> float:
-        """Return to the common model, unless the script has written to the parameters. Return the excess loss."""
-        self._has_written = self._find_writes()
-        self._left = None
-        excess = 0.0
-        if self._is_ahead and not self._has_written:
-            pairs = zip(self._parameters.wholes, self._common, strict=True)
-            used = [(p, x, p.grad) for p, x in pairs if measures and p.grad is not None]
-            excess = timer.compute(excess_loss, *map(list, zip(*used, strict=True))) if used else 0.0
-            torch._foreach_copy_(self._values, list(local_tensors(self._common)))
-        self._is_ahead = False
-        return excess
-
-    def _repair(self, states_differ: bool) -> None:
+    def _repair(self) -> None:
         """Give all ranks the mean parameters of those that have written, and one optimizer state."""
         runner = self._runner
-        average_parameters(self._world, self._parameters.tensors, is_counted=self._has_written)
-        if states_differ:
-            # The scheduler of a rank that has joined stays behind.
-            loaded_steps = -1 if self._saved is None else runner.step_count
-            own = (runner.step_count, loaded_steps, -runner.idle_steps, bool(self._clip_calls), not self._has_written)
-            counts, *claims = zip(*self._world.allgather(own), strict=True)
-            root = leader_of(*claims)
+        average_parameters(self._world, self._parameters.tensors, is_counted=self._common.has_written)
+        loaded_steps = -1 if self._saved is None else runner.step_count
+        # The scheduler of a rank that has joined stays behind.
+        preferences = (-runner.idle_steps, bool(self._loop.last_call), not self._common.has_written)
+        own = (runner.step_count, loaded_steps, self._common.has_edited_state, *preferences)
+        counts, loaded, have_edited, *claims = zip(*self._world.allgather(own), strict=True)
+        if self._needs_repair or max(loaded) >= 0 or any(have_edited):
+            root = leader_of(loaded, have_edited, *claims)
             copy_replica(self._world, self._parameters.optimizer, self._parameters.tensors, root)
             runner.step_count = counts[root]
         self._replicas.end_step(self._parameters.tensors)
-        self._has_written = False
+        self._common.has_written = False
+        self._common.has_edited_state = False
         self._needs_repair = False
         self._excess = None
         self._saved = None
@@ -370,13 +419,15 @@ class GossipEngine(MeanEngine):
     @torch.no_grad()
     def show_common_model(self, ids: Container[int] | None = None) -> bool:
         self.finish_late_step()
-        if self._left is None and not self._has_written:
+        if self._common.left is None and not self._common.has_written:
             return super().show_common_model(ids)
-        has_written = self._find_writes()
-        common: Sequence[Tensor] = self._common if self._is_ahead and not has_written else ()
+        has_written = self._common.find_writes()
+        common: Sequence[Tensor] = self._common.tensors if self._common.is_ahead and not has_written else ()
         if self._saved and (own := self._saved["ahead"]) and self._has_values_of(own):
             common = own["common"]
-        for whole, value, shared in zip(self._parameters.wholes, self._values, local_tensors(common), strict=False):
+        for whole, value, shared in zip(
+            self._parameters.wholes, self._common.values, local_tensors(common), strict=False
+        ):
             if ids is None or id(whole) in ids:
                 value.copy_(shared)
         return has_written
@@ -389,23 +440,28 @@ class GossipEngine(MeanEngine):
         return super().state_dict() | entries | {"gossip": {"format": STATE_FORMAT, "delays": asdict(self.feedback)}}
 
     def _own_entries(self) -> dict[str, Any]:
-        is_regular = self._left is not None and not (self._has_written or self._needs_repair)
+        loop = self._loop
+        is_regular = self._common.left is not None and not (self._common.has_written or self._needs_repair)
         return {
-            "left": read_fingerprints(self._left) if self._left and is_regular else None,
-            "common": list(local_tensors(self._common)) if self._is_ahead else [],
+            "left": read_fingerprints(self._common.left) if self._common.left and is_regular else None,
+            "common": list(local_tensors(self._common.tensors)) if self._common.is_ahead else [],
             "excess": self._excess and list(self._excess),
-            "clip_calls": list(map(tuple, self._clip_calls)),
-            "clip_factor": as_number(self._clip_factor),
+            "decrease": float(self._decrease),
+            "clip_call": loop.last_call and list(loop.last_call),
+            "clip_factor": float(loop.factor),
+            "usual_norm": float(loop.usual_norm),
+            "leader": [self._leader.rank, list(map(list, self._leader.options))],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keep a state until the next step shows whether all ranks have loaded the same one."""
         self.finish_late_step()
         super().load_state_dict(state)
+        state = upgrade_gossip_of_rank(state)
         self.feedback = Delays(**state["gossip"]["delays"]) if "gossip" in state else Delays()
         self._saved = {"ahead": state.get("ahead")}
-        self._has_written = True
-        self._is_ahead = False
+        self._loop.forget_steps()
+        self._common.note_loaded_state()
 
     def reset_state(self, packed: Any = None) -> None:
         if self._saved:
@@ -417,14 +473,17 @@ class GossipEngine(MeanEngine):
         if self._saved is None:
             return 0
         delays = self.feedback
-        # A round that has begun in the backward pass cannot become a late one.
-        is_open = self.agreement.reducer.rounds.is_open
-        counts = [self._runner.step_count, delays.pause, delays.run, delays.max_run, delays.steps, delays.loss]
-        return digest([*counts, bool(self._saved["ahead"]), is_open]) | 1
+        counts = [self._runner.step_count, delays.pause, delays.run, delays.max_run, delays.steps, delays.plain_steps]
+        own = self._saved["ahead"]
+        return digest([*counts, own and self._leader_in(own)]) | 1
+
+    def _leader_in(self, own: Mapping[str, Any]) -> Leader:
+        rank, options = own["leader"]
+        return Leader(rank, tuple(map(tuple, options))) if rank < self._ranks.size else Leader()
 
     def _has_values_of(self, own: Mapping[str, Any]) -> bool:
         """Return whether the parameters are those that the step before a saved state has left."""
-        return own["left"] == read_fingerprints(take_fingerprints(self._values))
+        return own["left"] == read_fingerprints(take_fingerprints(self._common.values))
 
     def _continue_from_saved(self) -> None:
         """Continue with the state that all ranks have loaded."""
@@ -434,26 +493,20 @@ class GossipEngine(MeanEngine):
         self._saved = None
         self._needs_repair = False
         self._excess = None
-        if not own or self.agreement.reducer.rounds.is_open:
-            self._has_written = delays.is_delayed
+        if not own:
+            self._common.has_written = delays.is_delayed
             delays.interrupt()
             return
         self._excess = own["excess"] and Excess(*own["excess"])
-        self._clip_calls = [
-            DeferredCall(positions and tuple(positions), *rest) for positions, *rest in own["clip_calls"]
-        ]
-        self._clip_factor = own["clip_factor"]
+        self._decrease = own["decrease"]
+        self._leader = self._leader_in(own)
+        self._loop.load(own["clip_call"] and ClipCall(*own["clip_call"]), own["clip_factor"], own["usual_norm"])
         is_unchanged = self._has_values_of(own)
-        self._has_written = (delays.is_delayed or self._plans_late_step) and not is_unchanged
+        self._common.has_written = (delays.is_delayed or self._plans_late_step) and not is_unchanged
         if own["common"] and is_unchanged:
-            self._keep_as_common(own["common"])
+            self._common.keep(own["common"])
 
 
 def excess_of(report: Report, run: int) -> Excess | None:
     """Return the measurement in a report, if its gradients were computed ahead of the common model."""
-    return Excess(run, report.excess, report.loss) if run and not report.any_has_written else None
-
-
-def loss_scale_of(runner: Owner) -> float:
-    scale = loss_scale(runner.user_optimizer)
-    return 1.0 if scale is None else float(scale)
+    return Excess(run, report.excess, report.decrease) if run and not report.any_has_written else None

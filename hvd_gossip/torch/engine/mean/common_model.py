@@ -1,0 +1,148 @@
+"""The model that all ranks of gossip have in common while this one looks ahead, and the script's writes meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import is_
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hvd_gossip.algorithms.look_ahead import CommonStep, inner_product, with_attributes_of
+from hvd_gossip.compression.fingerprints import Fingerprints, read_fingerprints, take_fingerprints
+from hvd_gossip.mixing.layout import kind_of
+from hvd_gossip.torch.engine.base import Owner
+from hvd_gossip.torch.engine.plain_loop import Cause, PlainLoop
+from hvd_gossip.utils.profiling import profile_range
+from hvd_gossip.utils.timer import timer
+from hvd_gossip.utils.torch_internals import local_tensors, version_of
+
+__all__ = ["CommonModel"]
+
+
+class StateStamps:
+    """Remembers the objects in `optimizer.state`, and the versions of its tensors."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._entries = entries_of(optimizer)
+        self._tensors = [entry for entry in self._entries if isinstance(entry, Tensor)]
+        self._versions = list(map(version_of, self._tensors))
+
+    def have_changed(self, optimizer: Optimizer) -> bool:
+        """Return whether an entry was added, removed or replaced, or PyTorch has counted a write to one."""
+        entries = entries_of(optimizer)
+        are_same = len(entries) == len(self._entries) and all(map(is_, entries, self._entries))
+        return not are_same or list(map(version_of, self._tensors)) != self._versions
+
+
+def entries_of(optimizer: Optimizer) -> list[Any]:
+    return [entry for state in optimizer.state.values() for entry in state.values()]
+
+
+class CommonModel:
+    """Keeps copies of the parameters. Its methods need no other rank.
+
+    Args:
+        runner: Has the parameters and the optimizer.
+        loop: Is told of the script's writes.
+
+    Attributes:
+        tensors: The copies. They are the common model only while `is_ahead`, and otherwise the parameters are.
+        is_ahead: Whether the parameters have looked ahead.
+        has_written: Whether they hold a write of the script, which the common model lacks.
+        has_edited_state: Whether the optimizer's state holds one, which has replaced a late update.
+        left: The fingerprints of the parameters after the last step, if the next one may be late.
+    """
+
+    def __init__(self, runner: Owner, loop: PlainLoop) -> None:
+        self._runner = runner
+        self._parameters = runner.parameters
+        self._loop = loop
+        self.tensors: list[Tensor] = []
+        self.is_ahead = False
+        self.has_written = False
+        self.has_edited_state = False
+        self.left: Fingerprints | None = None
+        self._state: StateStamps | None = None
+
+    @property
+    def values(self) -> list[Tensor]:
+        """This rank's part of each trained parameter."""
+        return list(local_tensors(self._parameters.wholes))
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether a step has called `watch`, and no state has been loaded since."""
+        return self._state is not None
+
+    def watch(self, compares_values: bool) -> None:
+        """Remember what a step has left. The values of the parameters take a pass and a wait for a GPU."""
+        self._state = StateStamps(self._runner.user_optimizer)
+        self.left = take_fingerprints(self.values) if compares_values else None
+
+    def note_loaded_state(self) -> None:
+        """Take the parameters and the optimizer's state for the script's own."""
+        self._state = None
+        self.has_written = True
+        self.is_ahead = False
+
+    def keep(self, values: Sequence[Tensor]) -> None:
+        """Make some values the common model, so that the parameters can look ahead."""
+        if not self.tensors:
+            with torch.inference_mode(False):
+                wholes = self._parameters.wholes
+                self.tensors = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
+        torch._foreach_copy_(list(local_tensors(self.tensors)), list(values))
+        self.is_ahead = True
+
+    def inner_product(self) -> Tensor | float:
+        """Return `<g, y - x>`, summed over this rank's parameters."""
+        pairs = zip(self._parameters.wholes, self.tensors, strict=True)
+        used = [(p.grad, p, x) for p, x in pairs if p.grad is not None]
+        return timer.compute(inner_product, *zip(*used, strict=True)) if used else 0.0
+
+    def update(self, step: CommonStep) -> None:
+        """Step with the gradients of the copies, unless that would land on top of an edit of the script."""
+        if self._find_state_edit():
+            return
+        optimizer = self._runner.user_optimizer
+        copies = dict(zip(map(id, self._parameters.wholes), self.tensors, strict=True))
+        with profile_range("update"), torch.inference_mode(False), torch.no_grad():
+            timer.compute(step.take, optimizer, copies)
+        self._state = StateStamps(optimizer)
+
+    def _find_state_edit(self) -> bool:
+        """Return whether the script has just edited the optimizer's state, or has given a parameter another shape."""
+        is_reshaped = self.is_ahead and list(map(kind_of, self.tensors)) != list(map(kind_of, self._parameters.wholes))
+        if not (is_reshaped or (self._state and self._state.have_changed(self._runner.user_optimizer))):
+            return False
+        self._loop.note(Cause.PARAMETERS if is_reshaped else Cause.STATE)
+        # The script has made its edit for the weights that it has seen.
+        self.has_written |= self.is_ahead
+        self.has_edited_state |= self.is_ahead
+        return True
+
+    def find_writes(self) -> bool:
+        """Return whether the parameters hold a write that the common model lacks."""
+        self._find_state_edit()
+        if self.has_written or self.left is None:
+            return self.has_written
+        numbers = read_fingerprints(self.left, take_fingerprints(self.values))
+        return numbers[: self.left.length] != numbers[self.left.length :]
+
+    def go_back(self, measures: bool) -> float:
+        """Give the parameters the common values, unless the script has written to them. Return the excess loss."""
+        # A GPU gets this work before the host waits for the fingerprints.
+        product = self.inner_product() if measures and self.is_ahead else 0.0
+        if self.find_writes() and not self.has_written:
+            self.has_written = True
+            self._loop.note(Cause.WEIGHTS)
+        excess = 0.0 if self.has_written else float(product) / 2
+        if self.is_ahead and not self.has_written:
+            torch._foreach_copy_(self.values, list(local_tensors(self.tensors)))
+        self.left = None
+        self._state = None
+        self.is_ahead = False
+        return excess

@@ -153,7 +153,7 @@ def test_runs_without_any_result_make_way_unasked(begin):
 
 
 def test_a_repeated_implementation_does_not_inherit_the_algorithm_of_its_old_runs(begin):
-    write_run(run_specs(begin({"algorithm": "dpsgd:order=awc"}))[0].folder, algorithm="dpsgd:order=awc")
+    write_run(run_specs(begin({"algorithm": "dpsgd"}))[0].folder, algorithm="dpsgd")
     assert "algorithm" not in run_specs(begin(repeats=True))[0].options
 
 

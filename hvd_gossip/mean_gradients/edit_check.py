@@ -21,7 +21,6 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.mean_gradients.buckets import Buckets
-from hvd_gossip.mean_gradients.edits import is_checked
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import version_of
 
@@ -94,11 +93,6 @@ class EditCheck:
             (index, p) for index in self._checked for p in (self._buckets.parameters[index], wholes[index])
         ]
 
-    @property
-    def is_checked_step(self) -> bool:
-        """Whether all ranks compare values in this step."""
-        return is_checked(self._steps)
-
     def forget(self) -> None:
         """Stop watching the gradients."""
         self.has_seen_edit = False
@@ -114,30 +108,22 @@ class EditCheck:
             self._edited = set()
 
     @torch.no_grad()
-    def watch(self, has_fingerprints: bool, is_due: bool = False) -> None:
-        """Sample the gradients after a backward pass.
-
-        Args:
-            has_fingerprints: Whether the reducer notices every change.
-            is_due: Whether to compare values in main memory even if no version counter changes.
-        """
+    def watch(self) -> None:
+        """Sample the gradients after a backward pass."""
         self.forget()
         # This fails if parameters have been resized or moved. The step then replaces the buckets and this object.
         with suppress(RuntimeError):
             self._before = self._take(self._find_peaks())
         # Reading a sample waits for a GPU. Versions cost no wait, and also show a clamp that has changed nothing yet.
-        self._samples_again = not has_fingerprints and ((is_due and self._is_on_host) or bool(self._edited))
-        if self._edited or self.is_checked_step or not has_fingerprints:
-            self._versions = self._read_versions()
+        self._samples_again = self._is_on_host or bool(self._edited)
+        self._versions = self._read_versions()
 
-    def look(self, changed: Iterable[int]) -> None:
-        """Set `has_seen_edit`, given the gradients whose fingerprints have changed."""
+    def look(self) -> None:
+        """Set `has_seen_edit`."""
         before = self._before
         if before is None:
             return
-        edited = set(changed).intersection(self._checked)
-        if self._versions:
-            edited |= {index for index, _, _ in self._versions ^ self._read_versions()}
+        edited = {index for index, _, _ in self._versions ^ self._read_versions()}
         if self._samples_again and not is_same(before, after := self._take(before.peaks)):
             edited |= set(np.flatnonzero((self._read(before) != self._read(after)).any(1)).tolist())
         if edited:

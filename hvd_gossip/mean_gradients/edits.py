@@ -22,7 +22,7 @@ def is_checked(step: int) -> bool:
 
 
 class WatchedGradients:
-    """Tells which gradients of some parameters have changed. Parameters are identified by their indices.
+    """Tells whether the gradients of some parameters have changed. Parameters are identified by their indices.
 
     Attributes:
         compares: False if no gradient is ever edited, which saves two passes and a wait for a GPU.
@@ -40,14 +40,12 @@ class WatchedGradients:
         if new and self.compares:
             self._fingerprints.append(self._take(new))
 
-    def find_changed(self) -> list[int]:
-        """Return the gradients that have changed since they were added. The host waits once for each GPU."""
+    def have_changed(self) -> bool:
+        """Return whether a gradient has changed since it was added. The host waits once for each GPU."""
         if not self._fingerprints:
-            return []
+            return False
         numbers = read_fingerprints(*self._fingerprints, self._take(self.indices))
-        before = numbers[: len(self.indices)]
-        after = numbers[len(self.indices) :]
-        return [index for index, old, new in zip(self.indices, before, after, strict=True) if old != new]
+        return numbers[: len(self.indices)] != numbers[len(self.indices) :]
 
     def _take(self, indices: Iterable[int]) -> Fingerprints:
         return take_fingerprints([self._parameters[index].grad for index in indices])

@@ -19,7 +19,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Bucket, Buckets, Destination, scale_for
-from hvd_gossip.mean_gradients.edits import WatchedGradients, is_checked
+from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.mean_gradients.stamps import Stamps
 from hvd_gossip.utils import accelerator
@@ -70,7 +70,6 @@ class Reducer[SenderT: Sender]:
     Attributes:
         buckets: The buckets in which the gradients are sent.
         rounds: Sends the buckets.
-        changed: The indices of the gradients whose fingerprints had changed at the last call of `start`.
         loaded: A loaded state that takes effect in the next round.
     """
 
@@ -106,7 +105,6 @@ class Reducer[SenderT: Sender]:
         # The parameters with a final gradient, and the members of the next bucket without one.
         self._complete: dict[int, None] = {}
         self._missing: dict[int, None] = {}
-        self.changed: list[int] = []
         self._watched = WatchedGradients(self.buckets.parameters)
         self._stamps: list[Stamps] = []
         self._has_stamps = False
@@ -155,11 +153,6 @@ class Reducer[SenderT: Sender]:
             with self._writers.reading():
                 self._send_complete_buckets(self.buckets.parameters[index])
 
-    def end_pass(self) -> None:
-        """Take the fingerprints of the final gradients if this round is a spot check without overlap."""
-        if not self._overlaps and is_checked(self._round_count):
-            self._watched.add(self._complete)
-
     def _may_overlap(self) -> bool:
         return self._gains_by_overlap and not self._paused_rounds and self.loaded is None and self.rounds.can_overlap
 
@@ -180,12 +173,6 @@ class Reducer[SenderT: Sender]:
             if self._has_stamps:
                 self._stamps.append(Stamps(bucket.parameters))
         self.buckets.end_gathering()
-
-    @property
-    def has_fingerprints(self) -> bool:
-        """Whether `start` will notice every change of the gradients so far."""
-        with_gradient = {index for index, passes in enumerate(self._passes) if passes}
-        return not self._is_outdated and with_gradient <= self._watched.indices.keys()
 
     def check_edits(self, is_enabled: bool) -> None:
         """Choose between two rounds whether the gradients are checked for edits after their backward pass."""
@@ -219,8 +206,7 @@ class Reducer[SenderT: Sender]:
         """Send the rest of the gradients. Return whether those that were sent earlier are still the same."""
         self._open()
         self.rounds.send_rest()
-        self.changed = [] if self._is_outdated else self._watched.find_changed()
-        is_outdated = self._is_outdated or (self.rounds.has_begun and (bool(self.changed) or self._has_new_versions()))
+        is_outdated = self._is_outdated or self._watched.have_changed() or self._has_new_versions()
         # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
         self.forget_gradients()
         return not is_outdated

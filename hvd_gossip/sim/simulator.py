@@ -263,8 +263,6 @@ class Simulator(Runner):
             if not self._has_stepped:
                 self._begin_training()
             self.begin_step()
-            weights = self.gradients.weights
-            loss = (losses if weights is None else losses * weights.to(losses)).abs().nansum()
             if self._gossip:
                 self._step_of_gossip(self._gossip)
             else:

@@ -108,7 +108,7 @@ class CommonClipping:
     def watch_gradients(self) -> None:
         """Sample the gradients after the last backward pass."""
         self._watched_pass = self._runner.backward_passes.count
-        self._edits.watch(has_fingerprints=False, is_due=True)
+        self._edits.watch()
 
     def clip(self, clip: Clip | None, average: Average) -> None:
         """Scale the gradients so that a call, which is about to apply its own factor, applies the common one.
@@ -178,7 +178,7 @@ class CommonClipping:
         clips_own = self._runner.gradient_probe.clips_own
         if skips or clips_own or passes.count != self._watched_pass or passes.is_captured:
             self._edits.forget()
-        self._edits.look(changed=())
+        self._edits.look()
         anyone = self.finish_round(average, self._edits.has_seen_edit)
         clipped = None
         if anyone.has_edited and not anyone.leaves:

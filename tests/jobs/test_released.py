@@ -194,8 +194,9 @@ def test_a_script_continues_from_the_mean_of_its_replicas_of_adaptive_groups(run
     assert 0.5 < moved.norm() / (then - start).norm() < 2
 
 
-def test_a_script_continues_its_late_steps_exactly(run):
-    folder = ROOT / "tests/released/stored_gossip_1"
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_script_continues_its_late_steps_exactly(run, number):
+    folder = ROOT / f"tests/released/stored_gossip_{number}"
     expected = json.loads((folder / "expected.json").read_text())["script"]
     for found, then in zip(
         json.loads(run(2, folder / "script.py", folder / "script").check().out), expected, strict=True
@@ -203,8 +204,9 @@ def test_a_script_continues_its_late_steps_exactly(run):
         assert found["losses"] + found["parameters"] == pytest.approx(then["losses"] + then["parameters"], abs=2e-6)
 
 
-def test_a_simulation_continues_its_late_steps_exactly(cli, tmp_path, monkeypatch):
-    monkeypatch.chdir(folder := shutil.copytree(ROOT / "tests/released/stored_gossip_1", tmp_path / "stored"))
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_simulation_continues_its_late_steps_exactly(cli, tmp_path, monkeypatch, number):
+    monkeypatch.chdir(folder := shutil.copytree(ROOT / f"tests/released/stored_gossip_{number}", tmp_path / "stored"))
     expected = json.loads((folder / "expected.json").read_text())
     options = expected["options"].replace("--progress none", "").split()
     assert "63 steps" in cli(0, "simulate", "-n", 2, *options, "--run", "simulated").check().out

@@ -1,0 +1,76 @@
+task: small.py
+model: perceptron
+graph: auto
+algorithm: gossip:delay=true,tolerance=1
+allreduce_backend: horovod
+compression: int4
+overlap: false
+group_size: null
+on_failure: abort
+on_divergence: stop
+failures: null
+placement: auto
+norms_every: 0
+probe_every: 0
+log_every: 50
+evaluate_every: 1
+init_from: null
+keep_epochs: false
+elastic: false
+checkpoint_every: '63'
+merge: false
+epochs: 1
+steps_per_epoch: 0
+n: 2
+seed: 1
+run: simulated
+device: auto
+progress: none
+data:
+  folder: null
+  batch_size: 4
+  accumulation: 1
+  dirichlet: null
+  sharding: static
+  on_failure: deal
+  validation: null
+  workers: null
+  fraction: 0.5
+  labels: null
+  tier: null
+  test: null
+optimizer:
+  name: sgd
+  momentum: 0.9
+  nesterov: false
+  weight_decay: 0.0
+  clip_norm: 1.0
+lr:
+  base: 0.01
+  scaling: effective
+  warmup_epochs: 1.0
+  warmup_from: base
+  decay: cosine
+  milestones:
+  - 0.5
+  - 0.75
+  factor: 0.1
+  progress: own
+  on_failure: keep
+clock:
+  compute_time: null
+  stragglers: []
+  link: []
+  ranks_per_node: 1
+  parameters: null
+fit_recipe: true
+fit_to_link: false
+transport: auto
+evaluate: all
+keep_checkpoints: 9
+checkpoint_gap: 0.0
+precision: fp32
+channels_last: false
+compile: false
+recipe_version: 3
+extension: null

@@ -66,7 +66,7 @@ def describe_mean(optimizer: torch.optim.Optimizer, compression: object, spans_n
             text += '; Muon amplifies quantization errors, so compression="bf16" can give a slightly lower loss'
         return text
     if is_auto(compression):
-        return "averaging gradients exactly, since all ranks are on one node; compression int4 forces 4 bits"
+        return "averaging gradients exactly, since all ranks are on one node"
     how = "exactly" if compression is None else f"in {str(compression).removeprefix('torch.')}"
     if needs_exact_means(optimizer):
         if compression is None:

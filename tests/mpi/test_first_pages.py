@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import textwrap
 
@@ -52,14 +53,22 @@ def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm)
     monkeypatch.setattr(sys, "argv", ["train.py", "--algorithm", algorithm])
     variables = run_code("tutorial.rst", *examples("tutorial.rst"))
     assert variables["accuracy"] > 0.9
-    if algorithm == "auto" or here.size == 1:
-        assert variables["distance"] == 0
-    else:
-        # With two ranks, a pair is the whole job, but each member rounds the mean in its own way.
-        weights = torch.nn.utils.parameters_to_vector(variables["model"].parameters())
-        rounding_error = torch.finfo(weights.dtype).eps * weights.norm().item()
-        assert (variables["distance"] > rounding_error) == (here.size > 2)
+    assert variables["distance"] == 0
     check_checkpoint(variables, "digits.pt")
+
+
+@pytest.mark.ranks(4, reason="the tutorial shows the output of four ranks")
+def test_the_tutorial_shows_what_its_script_prints(here, monkeypatch, capsys):
+    pytest.importorskip("sklearn")
+
+    def figures(text):
+        return torch.tensor([list(map(float, row)) for row in re.findall(r"(\S+)%, consensus distance (\S+)", text)])
+
+    monkeypatch.setattr(sys, "argv", ["train.py", "--graph=ring"])
+    run_code("tutorial.rst", examples("tutorial.rst")[-1])
+    printed = figures(hvd.broadcast_object(capsys.readouterr().out))
+    # Another processor may round differently.
+    torch.testing.assert_close(printed, figures((DOCS / "tutorial.rst").read_text()), rtol=0.02, atol=0.003)
 
 
 @pytest.mark.parametrize("option", ["--graph=ada:k0=dense,over=5", "--algorithm=gossip", "--algorithm=auto"])

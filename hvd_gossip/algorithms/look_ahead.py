@@ -90,7 +90,8 @@ def bounded_factor(norm: Tensor, factor: Tensor, usual: Tensor, limit: float) ->
     """
     usual = usual.where(usual > 0, limit)
     bound = (OUTLIER_RATIO * usual).clamp(min=limit)
-    factor = torch.minimum(factor, bound / norm)
+    # A script may replace a gradient whose norm is NaN by zeros.
+    factor = torch.fmin(factor, bound / norm)
     return factor, usual.lerp((factor * norm).nan_to_num(limit), 1 - USUAL_DECAY)
 
 

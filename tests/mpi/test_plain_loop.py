@@ -198,3 +198,30 @@ def test_a_short_last_group_is_plain_and_clips_the_mean():
         clip(script)
         script.optimizer.step()
     torch.testing.assert_close(flat(script.model), Script(clip=0.05).train(range(8)))
+
+
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_a_rank_may_discard_a_gradient_that_is_not_finite_in_a_late_step(set_to_none):
+    script = Script(clip=0.05)
+    script.train(range(5))
+    script.optimizer.zero_grad()
+    (script.loss(5) * (1 if hvd.rank() else math.nan)).backward()
+    if not nn.utils.clip_grad_norm_(script.model.parameters(), 0.05).isfinite():
+        script.optimizer.zero_grad(set_to_none=set_to_none)
+    script.optimizer.step()
+    assert script.train(range(6, 9)).isfinite().all()
+    script.check_agreement()
+
+
+@pytest.mark.filterwarnings("ignore:rank 1 has skipped")
+def test_a_rank_that_skips_a_late_step_makes_up_for_it_when_the_ranks_meet():
+    weights = nn.ParameterList([torch.zeros(3, dtype=torch.float64)])
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, 1.0), algorithm=LATE)
+    for step in range(10):
+        optimizer.zero_grad()
+        weights[0].sum().backward()
+        if (hvd.rank(), step) != (1, 4):
+            optimizer.step()
+    with hvd.averaged(weights):
+        assert weights[0].tolist() == pytest.approx([1 / hvd.size() - 10] * 3)
+    assert optimizer.gossip.step_count == 10

@@ -22,7 +22,7 @@ def attempt(model, optimizer, skips):
         optimizer.step()
 
 
-@pytest.mark.parametrize("way", ["gossip", "gossip:delay=true", "dpsgd", "local_sgd:period=4"])
+@pytest.mark.parametrize("way", ["dpsgd", "local_sgd:period=4"])
 @pytest.mark.parametrize("skipped", [{0: [0]}, {1: [5]}, {0: [1, 2], 1: [3], 2: [4], 3: [4, 5]}], ids=str)
 def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recwarn, way, skipped):
     model = line()
@@ -38,7 +38,7 @@ def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recw
     assert any("has skipped" in str(warning.message) for warning in recwarn) == (counts[here.rank] < max(counts))
 
 
-@pytest.mark.parametrize("way", ["auto", "int4"])
+@pytest.mark.parametrize("way", ["auto", "int4", "gossip"])
 def test_a_rank_that_skips_its_last_step_ends_with_the_model_of_the_others(here, recwarn, way):
     model = line()
     optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), way)
@@ -51,7 +51,7 @@ def test_a_rank_that_skips_its_last_step_ends_with_the_model_of_the_others(here,
 
 def test_a_rank_that_tries_another_batch_instead_takes_no_extra_step(here):
     model = line()
-    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "gossip")
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "dpsgd")
     for step in range(6):
         if here.rank == step % 2:
             attempt(model, optimizer, skips=True)

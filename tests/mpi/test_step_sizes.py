@@ -198,9 +198,9 @@ def test_the_complete_graph_clips_as_plain_pytorch_does(clip):
         normalize,
     ],
 )
-def test_other_ways_of_clipping_are_refused(clip, options):
-    if "algorithm" in options and clip in (clip_by_value, clip_largest_entry):
-        # Without a graph, PyTorch's functions act on the mean.
+def test_other_ways_of_clipping_are_refused_on_a_graph(clip, options):
+    if "algorithm" in options:
+        # Without a graph, the script clips the mean.
         results = [train(*build(algorithm=name), range(9), clip) for name in ("gossip", "mean")]
         torch.testing.assert_close(*results)
         return

@@ -130,7 +130,9 @@ def plot_time(data: ReportData) -> Panel:
     rows: Rows = []
     for n, found in ranked.items():
         target = target_at(data, n)
-        draw = partial(draw_arrivals, ranked=found, title=f"n = {n:,}: {target.text}")
+        # The readers of a paper do not know the command's options.
+        title = f"n = {n:,}: {target.text.removesuffix(' (from --target)')}"
+        draw = partial(draw_arrivals, ranked=found, title=title)
         plots.append(Plot(f"n{n}", draw, has_names=True))
         for arrival in found:
             seconds, low, high = arrival.interval

@@ -41,7 +41,7 @@ class Fusion:
 
     def __init__(self, group: ScriptGroup, model: Module | None) -> None:
         self._group = group
-        self._ids = set(map(id, model.parameters())) if model is not None else set()
+        self._ids = {id(p) for p in model.parameters() if p.requires_grad} if model is not None else set()
         self._usual_length = length_for(model, not group.blocks_host) if model is not None else 0
         self.length = self._usual_length
         self._clear()

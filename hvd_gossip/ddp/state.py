@@ -181,9 +181,9 @@ class Int4State:
         group = ScriptGroup(self.process_group, device)
         models = find_data_parallel(parameters[0])
         # A hook of the script's that calls ours might wait for a bucket that is held back.
-        may_fuse = len(models) == 1 and waits_only_at_end(models[0], "int4_hook")
-        reports = group.allgather((self.compression, checksums_of(parameters), may_fuse))
-        compressions, replicas, all_may_fuse = zip(*reports, strict=True)
+        fusable = [model for model in models if waits_only_at_end(model, "int4_hook", self)]
+        reports = group.allgather((self.compression, checksums_of(parameters), bool(fusable)))
+        compressions, replicas, may_fuse = zip(*reports, strict=True)
         if len(set(compressions)) > 1:
             raise ValueError("The ranks have passed different values of `compression` to Int4State.")
         # Replicas may differ for a moment, as in sharpness-aware training.
@@ -193,7 +193,7 @@ class Int4State:
                 "model. Pass the group that DistributedDataParallel uses, or start all replicas from the same weights."
             )
         self._monitor.connect(GroupMaxima(group))
-        self._fusion = Fusion(group, models[0] if all(all_may_fuse) else None)
+        self._fusion = Fusion(group, fusable[0] if all(may_fuse) else None)
         for model in models:
             if any(True for _ in model.buffers()):
                 model.register_forward_pre_hook(wait_for_buffers)

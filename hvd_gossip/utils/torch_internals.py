@@ -344,10 +344,10 @@ def broadcast_buffers_early(model: Any) -> None:
             model.require_forward_param_sync = False
 
 
-def waits_only_at_end(model: Any, hook_name: str) -> bool:
+def waits_only_at_end(model: Any, hook_name: str, state: object) -> bool:
     """Return whether a DistributedDataParallel gives all of its buckets to this very hook before it waits for one."""
-    hooks = [getattr(hook, "__name__", "") for hook, _ in getattr(model, "_comm_hooks", ())]
-    return hooks == [hook_name] and not getattr(model, "skip_all_reduce_unused_params", False)
+    hooks = [(getattr(hook, "__name__", ""), own is state) for hook, own in getattr(model, "_comm_hooks", ())]
+    return hooks == [(hook_name, True)] and not getattr(model, "skip_all_reduce_unused_params", False)
 
 
 def has_averaged(model: Any) -> bool:

@@ -79,7 +79,8 @@ def test_is_scheduler_wrapper():
 def test_waits_only_at_end(skips, name):
     model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), skip_all_reduce_unused_params=skips)
     model.register_comm_hook(None, allreduce_hook)
-    assert internals.waits_only_at_end(model, name) == (name == "allreduce_hook" and not skips)
+    assert internals.waits_only_at_end(model, name, None) == (name == "allreduce_hook" and not skips)
+    assert not internals.waits_only_at_end(model, name, "another state")
 
 
 @pytest.mark.parametrize("hold", [lambda g: g, Tensor.detach, Tensor.t, Tensor.numpy, lambda g: g.data])

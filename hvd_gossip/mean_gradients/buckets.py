@@ -319,14 +319,22 @@ class Destination:
         is_dense: For each parameter, whether it has a dense gradient on any rank.
         is_sparse: For each parameter, whether it has a sparse gradient on any rank.
         receivers: Tensors like the parameters that get the means instead.
+        follows_pass: Whether a backward pass has just written the gradients. Otherwise they stay where they are,
+            since a CUDA graph may write to their addresses.
     """
 
     def __init__(
-        self, buckets: Buckets, is_dense: Sequence[bool], is_sparse: Sequence[bool], receivers: Sequence[Tensor] = ()
+        self,
+        buckets: Buckets,
+        is_dense: Sequence[bool],
+        is_sparse: Sequence[bool],
+        receivers: Sequence[Tensor] = (),
+        follows_pass: bool = False,
     ) -> None:
         self._buckets = buckets
         self._receivers = receivers or buckets.parameters
         self._is_dense = is_dense
+        self._follows_pass = follows_pass
         self._new: dict[int, Tensor] = {}
         self._lenders = {key for key, bucket in buckets.lenders.items() if all(map(self._may_replace, bucket.members))}
         viewed = {part.member for key in self._lenders for part in buckets.lenders[key].parts if part.is_whole}
@@ -347,7 +355,9 @@ class Destination:
         receiver = self._receivers[index]
         if not (self._is_dense[index] and self._buckets.has_strides(index, receiver)):
             return False
-        return receiver.grad is None or (is_plain(receiver.grad, receiver.dtype) and owns_gradient(receiver))
+        if receiver.grad is None:
+            return True
+        return self._follows_pass and is_plain(receiver.grad, receiver.dtype) and owns_gradient(receiver)
 
     def direct_target(self, bucket: Bucket) -> Tensor | None:
         """Return the range of a single gradient that fills a bucket, if there is one."""

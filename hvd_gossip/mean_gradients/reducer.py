@@ -282,7 +282,7 @@ class Reducer[SenderT: Sender]:
     def _write_means(
         self, kinds: Sequence[bool], age: int | None, factor: float = 1, receivers: Sequence[Tensor] = ()
     ) -> None:
-        destination = Destination(self.buckets, kinds[::2], kinds[1::2], receivers)
+        destination = Destination(self.buckets, kinds[::2], kinds[1::2], receivers, follows_pass=any(self._passes))
         for bucket, mean in zip(self.buckets.all, self._means, strict=True):
             target = destination.direct_target(bucket) if mean.values is None else None
             values = mean.take(partial(self.buckets.memory_for, bucket) if target is None else target.detach, age)

@@ -100,9 +100,19 @@ def test_an_own_gradient_that_the_script_holds_gets_the_mean(device, hold):
     with script.optimizer.no_sync():
         script.backward(0)
     held = hold(script.parameters[0].grad)
-    script.optimizer.step()
-    assert held.unique().tolist() == [mean_at(0)]
+    script.backward(1)
+    assert held.unique().tolist() == [mean_at(0) + mean_at(1)]
     assert held.data_ptr() == script.parameters[0].grad.data_ptr()
+
+
+def test_gradients_without_a_pass_keep_their_addresses(device):
+    script = Script(device)
+    for parameter in script.parameters:
+        parameter.grad = torch.full_like(parameter, hvd.rank())
+    addresses = [parameter.grad.data_ptr() for parameter in script.parameters]
+    script.optimizer.step()
+    assert [parameter.grad.data_ptr() for parameter in script.parameters] == addresses
+    assert script.parameters[0].grad.unique().tolist() == [mean_at(0)]
 
 
 def test_a_further_pass_adds_to_the_views(device):

@@ -101,6 +101,7 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     nodes = here.size // per_node
     pretend_nodes(monkeypatch, [rank // per_node * per_node for rank in range(here.size)])
     monkeypatch.setattr(reducer, "BUCKET_PART", 0.99 / BUCKETS)
+    monkeypatch.setattr(buckets, "MIN_VIEW_LENGTH", 0)
     with counted_costs(monkeypatch) as costs:
         plain = costs_of_a_step(costs, lambda optimizer: optimizer)
         ours = costs_of_a_step(costs, hvd.DistributedOptimizer)
@@ -109,9 +110,9 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     # DistributedDataParallel keeps one copy in its buckets.
     assert ours.copies - (plain.copies + 1) <= most_copies(here.size)
     if per_node == 1:
-        assert 35 < ours.bytes - plain.bytes <= 40
+        assert 27 < ours.bytes - plain.bytes <= 32
         batches = 2 * BUCKETS
-        assert ours.launches - plain.launches + batches <= 12 * BUCKETS
+        assert ours.launches - plain.launches + batches <= 11 * BUCKETS
     # Between nodes, the sizes learn in a pass of their own.
     passes = 19.6 if per_node == 1 else 22.2
     assert ours.kernel_bytes == pytest.approx((passes + 6.5 / nodes) / per_node, rel=0.01)
@@ -206,12 +207,12 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
 def test_the_hook_fuses_short_buckets_over_nccl(here, cuda, monkeypatch):
     lengths = [3000, *[700] * 6, 5000, 100]
     model = nn.ParameterList(torch.zeros(length) for length in lengths)
-    model._comm_hooks = [(int4_hook, None)]
     monkeypatch.setattr(hook_state, "find_data_parallel", lambda _: [model])
     mixer = FourBitMixer(here.size)
     generator = torch.Generator().manual_seed(0)
     with pretended_process_group(here, monkeypatch) as group:
         state = Int4State(compression="int4")
+        model._comm_hooks = [(int4_hook, state)]
         for _ in range(3):
             rows = [torch.randn(here.size, length, generator=generator) for length in lengths]
             buffers = [values[here.rank].to("cuda") for values in rows]

@@ -49,6 +49,8 @@ def test_a_gradient_near_the_limit_is_no_outlier_among_tiny_ones():
 
 @pytest.mark.parametrize("start", [0, 5, 2048, 3000, 4096])
 def test_the_sketch_of_a_range_is_that_of_all_values_with_zeros_around_it(start, monkeypatch):
+    # The signs are cached, and later tests need all of them.
+    clipping.signs_on(torch.device("cpu"))
     monkeypatch.setattr(clipping, "CHUNK", 2048)
     matrices = list(torch.randn(2, 6144, dtype=torch.float64).split([7, 0, 5000, 1137], dim=1))
     whole = nn.functional.pad(torch.cat(matrices, dim=1), (start, 100))

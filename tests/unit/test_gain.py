@@ -272,9 +272,17 @@ def test_the_cap_does_not_depend_on_a_constant_in_the_loss():
 
 
 @pytest.mark.parametrize("progress", [0.0, math.inf])
-@pytest.mark.parametrize("total_steps", [1, 1000])
-@pytest.mark.parametrize(("excess", "expected"), [(0.15, 4.0), (0.25, 3.4)])
-def test_a_cap_without_a_history_compares_with_the_latest_decrease(progress, total_steps, excess, expected):
+@pytest.mark.parametrize(("excess", "expected"), [(0.25, 4.0), (0.35, 3.4)])
+def test_a_cap_without_a_history_compares_with_the_latest_decrease(progress, excess, expected):
     cap = GainCap(progress=progress)
-    cap.update(excess, decrease=1.0, steps=1, total_steps=total_steps, replicas=16)
+    cap.update(excess, decrease=1.0, steps=1, total_steps=1000, replicas=16)
     assert cap.value == pytest.approx(expected)
+
+
+def test_sampling_errors_of_the_excess_loss_do_not_lower_the_cap():
+    cap = GainCap()
+    values = []
+    for step, excess in enumerate(np.random.default_rng(0).normal(size=300), start=1):
+        cap.update(excess, decrease=0.01, steps=1, total_steps=step, replicas=16)
+        values.append(cap.value)
+    assert np.mean(values) > 3.5

@@ -36,8 +36,13 @@ CLIPPED_POWER = 1.0
 power that stayed high would make some models unstable near their highest learning rate."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
-MAX_EXCESS = 0.2
-"""The cap falls while the excess loss is above this fraction of the recent decrease of the loss per step."""
+MAX_EXCESS = 0.3
+"""The cap falls while the excess loss is above this fraction of the recent decrease of the loss per step. The fraction
+starts lower, because the first steps decrease the loss by far more than later ones could make up for."""
+NOISE_DECAY = 0.95
+"""Per step, of the estimate of the excess loss's sampling error."""
+NOISE_MARGIN = 2
+"""An excess loss within this multiple of that error does not lower the cap."""
 CAP_FALL = 0.85
 CAP_RISE = 1.05
 """Per step. The cap has to fall faster than an unstable direction grows."""
@@ -52,6 +57,7 @@ class GainCap:
     Attributes:
         value: the cap.
         progress: the recent decrease of the loss.
+        noise: the largest recent negative excess loss, which estimates the sampling error.
 
     Example:
         >>> cap = GainCap()
@@ -62,6 +68,7 @@ class GainCap:
 
     value: float = math.inf
     progress: float = 0.0
+    noise: float = 0.0
 
     def update(self, excess: float, decrease: float, steps: int, total_steps: int, replicas: int) -> None:
         """Take a measurement into account.
@@ -73,13 +80,16 @@ class GainCap:
             total_steps: the number of steps so far, including the measured one.
             replicas: the number of replicas.
         """
-        summed_steps = (1 - PROGRESS_DECAY**total_steps) / (1 - PROGRESS_DECAY)
+        filled = 1 - PROGRESS_DECAY**total_steps
+        summed_steps = filled / (1 - PROGRESS_DECAY)
         if self.progress in (0, math.inf):
             # The earlier steps are unknown after a change of size, and in states of releases without a cap.
             self.progress = summed_steps * decrease
         else:
             self.progress = PROGRESS_DECAY**steps * self.progress + steps * decrease
-        factor = CAP_FALL if excess > MAX_EXCESS * abs(self.progress) / summed_steps else CAP_RISE
+        self.noise = max(NOISE_DECAY**steps * self.noise, -excess)
+        limit = MAX_EXCESS * filled**0.5 * abs(self.progress) / summed_steps
+        factor = CAP_FALL if excess > limit + NOISE_MARGIN * self.noise else CAP_RISE
         highest = replicas**0.5
         self.value = min(max(1.0, min(self.value, highest) * factor**steps), highest)
 

@@ -334,6 +334,7 @@ def test_loaded_replicas_that_differ_continue_from_their_mean(here, mesh, replic
 def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkeypatch):
     # Two replicas stay too close for the real limit.
     monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.MAX_EXCESS", 0.002)
+    monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.NOISE_MARGIN", 0)
     model = sharded(mesh)
     optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.2), graph="ring:weights=lazy")
     caps = []

@@ -457,7 +457,11 @@ def test_dpsgd_continues_a_state_of_the_default():
     assert resumed.gossip.step_count == 8
 
 
-def test_the_cap_of_the_gain_is_that_of_the_simulator_and_is_resumed():
+def test_the_cap_of_the_gain_is_that_of_the_simulator_and_is_resumed(monkeypatch):
+    # Four replicas stay too close for the real limit.
+    monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.MAX_EXCESS", 0.002)
+    monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.NOISE_MARGIN", 0)
+
     def adamw(parameters):
         return torch.optim.AdamW(parameters, lr=1.0)
 

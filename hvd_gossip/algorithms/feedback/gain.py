@@ -38,11 +38,13 @@ TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
 MAX_EXCESS = 0.3
 """The cap falls while the excess loss is above this fraction of the recent decrease of the loss per step. The fraction
-starts lower, because the first steps decrease the loss by far more than later ones could make up for."""
+is lower early in training, when the loss falls fastest."""
 NOISE_DECAY = 0.95
 """Per step, of the estimate of the excess loss's sampling error."""
 NOISE_MARGIN = 2
 """An excess loss within this multiple of that error does not lower the cap."""
+FIRST_STEPS = 8
+"""This many first steps get the whole fraction, because that error is not known yet."""
 CAP_FALL = 0.85
 CAP_RISE = 1.05
 """Per step. The cap has to fall faster than an unstable direction grows."""
@@ -61,7 +63,7 @@ class GainCap:
 
     Example:
         >>> cap = GainCap()
-        >>> cap.update(excess=0.5, decrease=1.0, steps=1, total_steps=1, replicas=16)
+        >>> cap.update(excess=0.5, decrease=1.0, steps=1, total_steps=100, replicas=16)
         >>> cap.value
         3.4
     """
@@ -88,7 +90,8 @@ class GainCap:
         else:
             self.progress = PROGRESS_DECAY**steps * self.progress + steps * decrease
         self.noise = max(NOISE_DECAY**steps * self.noise, -excess)
-        limit = MAX_EXCESS * filled**0.5 * abs(self.progress) / summed_steps
+        fraction = MAX_EXCESS if total_steps <= FIRST_STEPS else MAX_EXCESS * filled**0.5
+        limit = fraction * abs(self.progress) / summed_steps
         factor = CAP_FALL if excess > limit + NOISE_MARGIN * self.noise else CAP_RISE
         highest = replicas**0.5
         self.value = min(max(1.0, min(self.value, highest) * factor**steps), highest)

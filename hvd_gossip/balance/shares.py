@@ -141,7 +141,8 @@ def divide(total: int, costs: np.ndarray, lowest: np.ndarray, highest: np.ndarra
     """
 
     def done_within(seconds: float) -> np.ndarray:
-        return np.minimum(np.maximum(seconds // costs, lowest), highest).astype(np.int64)
+        done = seconds // costs
+        return done.clip(lowest, highest).astype(np.int64)
 
     early = 0.0
     late = float((costs * (highest + 1)).max())

@@ -80,6 +80,7 @@ def tau(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     """
     first, second = np.triu_indices(a.shape[-1], 1)
     signs = [np.sign(v[..., first] - v[..., second]) for v in (a, b)]
-    pairs = np.sqrt(np.square(signs[0]).sum(axis=-1) * np.square(signs[1]).sum(axis=-1))
+    untied = [np.count_nonzero(sign, axis=-1) for sign in signs]
+    pairs = np.sqrt(untied[0] * untied[1])
     with np.errstate(invalid="ignore"):
         return np.divide((signs[0] * signs[1]).sum(axis=-1), pairs)

@@ -348,7 +348,8 @@ def csr_matrix(matrix: sp.csr_array) -> Tensor:
 def coordinate_matrix(topology: Topology) -> Tensor:
     """Return W as a sparse float64 torch tensor of shape [n, n]."""
     matrix = topology.matrix().tocoo()
-    indices = torch.from_numpy(np.stack(matrix.coords).astype(np.int64))
+    coordinates = np.stack(matrix.coords, dtype=np.int64)
+    indices = torch.from_numpy(coordinates)
     weights = torch.from_numpy(matrix.data)
     # The columns of a row need not be sorted, as those of a transposed matrix are not.
     return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True, device="cpu").coalesce()

@@ -56,7 +56,7 @@ def signs_on(device: torch.device) -> Tensor:
 
 def chunks_of(matrices: Sequence[Tensor], start: int) -> Iterator[tuple[list[Tensor], int, int]]:
     """Yield the columns of some matrices in lists that end at multiples of `CHUNK`, with their start and end."""
-    pieces = []
+    pieces: list[Tensor] = []
     end = start
     for matrix in matrices:
         while matrix.shape[1] >= (room := CHUNK - end % CHUNK):

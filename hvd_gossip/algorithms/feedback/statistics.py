@@ -141,7 +141,10 @@ class Sampler:
         )
 
     def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:
-        return (np.array([local, np.add.reduceat(np.square(mean), self._firsts)]) / self._counts).T.copy()
+        squares = np.square(mean)
+        sums = np.add.reduceat(squares, self._firsts)
+        means = np.array([local, sums]) / self._counts
+        return means.T.copy()
 
 
 def coprime_stride(length: int, count: int) -> int:

@@ -139,7 +139,7 @@ class Trained:
             places = [place for place in indices_of(self.groups == index) if gradients[place] is not None]
             if not places:
                 continue
-            values: list[Tensor] | tuple[Tensor, ...] = [gradients[place] for place in places]
+            values: Any = [gradients[place] for place in places]
             if group.get("maximize"):
                 values = torch._foreach_neg(values)
             if decay:

@@ -167,7 +167,8 @@ def table(data: ReportData) -> Rows:
         shown = {group.implementation for group in data.groups_at(n)}
         for name in (name for name, scale in data.failed if scale == n and name not in shown):
             rows.append({"implementation": name, "n": scale_cell(data, n), "verdict": "failed"})
-    columns = dict.fromkeys(max(rows, key=len), "")
+    fullest = max(rows, key=len)
+    columns = dict.fromkeys(fullest, "")
     return without_empty_columns([columns | cells for cells in rows])
 
 

@@ -82,7 +82,7 @@ def draw(plot: Plot) -> Figure:
         # Names on the vertical axis would push a title above the plot out of the figure.
         figure.suptitle(wrapped(axis.get_title(), WIDTH - 0.1))
         axis.set_title("")
-    entries = draw_legend(figure, labeled(axis) | {bars.get_label(): bars for bars in axis.containers})
+    entries = draw_legend(figure, labeled(axis) | {str(bars.get_label()): bars for bars in axis.containers})
     # The margins are measured in a figure that is certainly high enough.
     figure.set_figheight(height + 10 + entries)
     engine = keep_text(figure).get_layout_engine()

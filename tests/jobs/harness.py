@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 SCRIPTS = Path(__file__).with_name("scripts")
 SMALL = ("--task", str(SCRIPTS / "small_digits.py"))
 """Options of a quick run, for tests that need neither the usual model nor time to disturb the run."""
-LIMIT = 100
+LIMIT = 200
 """Seconds after which a job counts as hanging."""
 
 

@@ -184,7 +184,7 @@ def test_groups_that_are_none_are_told(here, groups, message):
 def test_a_layer_in_several_reentrant_checkpoints_is_in_one_pass(here, depths):
     layer = nn.Linear(3, 3)
     plain = torch.optim.SGD(layer.parameters(), lr=0.1)
-    optimizer = hvd.DistributedOptimizer(plain, backward_passes_per_step=2, algorithm="gossip")
+    optimizer = hvd.DistributedOptimizer(plain, backward_passes_per_step=2, algorithm="dpsgd")
 
     def block(x, depth):
         return checkpoint(block, x, depth - 1, use_reentrant=True) if depth else layer(x)

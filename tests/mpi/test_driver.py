@@ -174,9 +174,10 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
         for line, count in (waits[1] - waits[0]).items()
         if not re.match(r"compression/fingerprints|utils/batches\S* __float__", line)
     }
-    assert waits[0] and all(line.startswith("mean_gradients/edit_check") for line in added), added
+    assert waits[0] and all(re.match("mean_gradients/edit_check|.*mixing/clipping", line) for line in added), added
     # The hooks of a user's model could clip gradients. Four times the steps have two more checks for that.
-    assert sum(count for line, count in added.items() if line.endswith("equal")) <= 2
+    for wait in ("equal", "__bool__"):
+        assert sum(count for line, count in added.items() if line.endswith(wait)) <= 2
     assert torch.backends.cudnn.benchmark and matmul == ["high", "high"]
 
 

@@ -1,7 +1,9 @@
 """A step on a graph plans its lists of tensors once, and still follows whatever the script moves or replaces."""
 
 import gc
+import sys
 import weakref
+from collections import OrderedDict
 from unittest import mock
 
 import pytest
@@ -79,6 +81,8 @@ def test_a_plan_keeps_no_state_alive(name):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_plain_step_reads_only_the_forms_of_its_gradients(name, monkeypatch):
+    # A test of the DDP hook leaves a hook for all optimizers.
+    monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks", OrderedDict())
     model, optimizer = build(name)
     train(model, optimizer, range(12))
     forms_of = mock.Mock(wraps=tensor_lists.forms_of)

@@ -228,9 +228,9 @@ def test_a_bucket_waits_for_all_streams_that_write_its_gradients(here, gpu, monk
 def test_hooks_in_two_threads_send_their_buckets_in_order(here, initialized, monkeypatch):
     weights = nn.ParameterList(torch.zeros(1 << 14) for _ in range(2))
     pretend_nodes(monkeypatch, range(here.size))
-    # Two passes stand for the threads of one. Gossip shares the mean's hooks, and its passes end without a meeting.
+    # Two passes stand for the threads of one. Allreduce shares the mean's hooks, and its passes end without a meeting.
     optimizer = wrap(
-        weights, torch.optim.SGD(weights.parameters(), 0.0), compression=None, algorithm="gossip:delay=false"
+        weights, torch.optim.SGD(weights.parameters(), 0.0), algorithm="allreduce", allreduce_backend="mpi"
     )
     gather = Buckets.gather
     threads = []

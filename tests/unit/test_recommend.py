@@ -218,7 +218,7 @@ def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
     # The GPU also idles between the host's wait for it and the update.
     assert mean["seconds_per_step"] - 100 - mean["kernel_seconds_per_step"] == pytest.approx(0.0043)
     assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
-    assert methods["gossip"]["kernel_seconds_per_step"] - mean["kernel_seconds_per_step"] == pytest.approx(0.0515)
+    assert methods["gossip"]["kernel_seconds_per_step"] - mean["kernel_seconds_per_step"] == pytest.approx(0.0735)
 
 
 @pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e7"])

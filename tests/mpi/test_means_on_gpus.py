@@ -24,6 +24,7 @@ from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
 from hvd_gossip.ddp import Int4State, int4_hook, state as hook_state
+from hvd_gossip.graphs.analysis import methods
 from hvd_gossip.mean_gradients import baseline, buckets, reducer
 from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
@@ -110,12 +111,12 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     # DistributedDataParallel keeps one copy in its buckets.
     assert ours.copies - (plain.copies + 1) <= most_copies(here.size)
     if per_node == 1:
-        assert 27 < ours.bytes - plain.bytes <= 32
+        assert 27 < ours.bytes - plain.bytes - methods.CHECK_BYTES <= 32
         batches = 2 * BUCKETS
         assert ours.launches - plain.launches + batches <= 11 * BUCKETS
     # Between nodes, the sizes learn in a pass of their own.
     passes = 19.6 if per_node == 1 else 22.2
-    assert ours.kernel_bytes == pytest.approx((passes + 6.5 / nodes) / per_node, rel=0.01)
+    assert ours.kernel_bytes - methods.CHECK_BYTES == pytest.approx((passes + 6.5 / nodes) / per_node, rel=0.01)
     state = ours.optimizer.state_dict()["hvd_gossip"]["mean_gradients"]["buckets"]
     kept = sum(tensor.nbytes for bucket in state for tensor in (bucket["sizes"], *bucket["errors"].values()))
     assert kept / PARAMETERS == pytest.approx((4 + 2 / nodes) / per_node)

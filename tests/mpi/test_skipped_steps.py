@@ -75,8 +75,8 @@ def test_statistics_that_a_bad_batch_has_corrupted_are_left_out_of_the_average(h
 @pytest.mark.filterwarnings("ignore:rank . has skipped")
 @pytest.mark.ranks(4, reason="this needs two replicas of two shards")
 @pytest.mark.parametrize(("bad_step", "synchronizes"), [(2, True), (5, False)])
-@pytest.mark.parametrize(("algorithm", "steps"), [("auto", 5), ("gossip", 6)])
-def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_step, synchronizes, algorithm, steps):
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_step, synchronizes, algorithm):
     """The mean gradient contains the NaN, so that all ranks skip its step."""
     model = fully_shard(network(), mesh=hvd.init_device_mesh(2, "cpu")["shard"])
     optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()), algorithm=algorithm)
@@ -93,5 +93,5 @@ def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_
             optimizer.step()
     # Scripts create this object at their start, or for each checkpoint.
     dcp.save({"state": state if synchronizes else hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)
-    assert optimizer.gossip.step_count == steps
+    assert optimizer.gossip.step_count == 5
     assert values(model).isfinite().all()

@@ -174,7 +174,8 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
         for line, count in (waits[1] - waits[0]).items()
         if not re.match(r"compression/fingerprints|utils/batches\S* __float__", line)
     }
-    assert waits[0] and all(re.match("mean_gradients/edit_check|.*mixing/clipping", line) for line in added), added
+    of_checks = r"mean_gradients/edit_check|torch/engine/mixing/clipping\S* __bool__"
+    assert waits[0] and all(re.match(of_checks, line) for line in added), added
     # The hooks of a user's model could clip gradients. Four times the steps have two more checks for that.
     for wait in ("equal", "__bool__"):
         assert sum(count for line, count in added.items() if line.endswith(wait)) <= 2

@@ -155,7 +155,9 @@ def divide(total: int, costs: np.ndarray, lowest: np.ndarray, highest: np.ndarra
     # No rank finishes two more samples between both times.
     shares = done_within(early)
     next_ends = np.where(shares < highest, costs * (shares + 1), np.inf)
-    shares[np.argsort(next_ends, kind="stable")[: total - shares.sum()]] += 1
+    order = np.argsort(next_ends, kind="stable")
+    missing = total - int(shares.sum())
+    np.add.at(shares, order[:missing], 1)
     return shares
 
 

@@ -79,7 +79,7 @@ def tau(a: np.ndarray, b: np.ndarray) -> np.ndarray:
         [1.0, -1.0]
     """
     first, second = np.triu_indices(a.shape[-1], 1)
-    signs = [np.sign(v[..., first] - v[..., second]) for v in (a, b)]
+    signs = [np.sign(v.take(first, -1) - v.take(second, -1)) for v in (a, b)]
     untied = [np.count_nonzero(sign, axis=-1) for sign in signs]
     pairs = np.sqrt(untied[0] * untied[1])
     with np.errstate(invalid="ignore"):

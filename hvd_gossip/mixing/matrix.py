@@ -58,7 +58,8 @@ def edges_by_slot(topology: Topology) -> Edges:
 
     def slots_at(own: np.ndarray, other: np.ndarray) -> np.ndarray:
         order = np.lexsort((other, own))
-        return np.argsort(order) - np.searchsorted(own[order], own)
+        firsts = np.searchsorted(own.take(order), own)
+        return np.argsort(order) - firsts
 
     in_slots = slots_at(receivers, senders)
     return Edges(topology.degree, receivers, senders, weights, in_slots, slots_at(senders, receivers))

@@ -130,7 +130,10 @@ class Sampler:
         if has_momenta:
             # The variance between the replicas stays the same.
             deviations = self._mean_squares(np.zeros_like(g_squares), g - momenta)
-            deviations[:, 0] = deviations[:, 1] + np.maximum(gradients[:, 0] - gradients[:, 1], 0)
+            local, of_mean = gradients.T
+            variance = np.maximum(local - of_mean, 0)
+            of_momenta = deviations[:, 1]
+            deviations[:, 0] = of_momenta + variance
         return Estimates(
             gradients=gradients,
             deviations=deviations,

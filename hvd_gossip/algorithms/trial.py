@@ -201,7 +201,7 @@ def run_trial(original: Algorithm, mixer: TrialMixer, steps: Sequence[int], resu
     with seeded(0), torch.device("cpu"):
         x = [torch.randn(shape, device="cpu")]
         gradients = torch.randn(len(steps), *shape, device="cpu")
-        layout = Layout([torch.empty(parameter) for parameter in SHAPES])
+        layout = Layout([torch.empty(parameter, device="cpu") for parameter in SHAPES])
         algorithm, state = start_copy(original, x)
         for step, gradient in zip(steps, gradients, strict=True):
             if resumes and step == RESUMED_STEP:
@@ -209,7 +209,7 @@ def run_trial(original: Algorithm, mixer: TrialMixer, steps: Sequence[int], resu
             context = StepContext(layout, replicas, None, step, Phase.STEP, quantities)
             state = take_trial_step(algorithm, x, [gradient], mixer, state, context)
         results = leaves([x, state, algorithm, quantities.state_dict()])
-        return [torch.as_tensor(value) for value in results if isinstance(value, Tensor | int | float)]
+        return [torch.as_tensor(value, device="cpu") for value in results if isinstance(value, Tensor | int | float)]
 
 
 def start_copy(original: Algorithm, x: Buffers) -> tuple[Algorithm, State]:

@@ -49,7 +49,7 @@ class SimulatedGossip:
         self._left: list[int] | None = None
         self._excess: Excess | None = None
         self._decrease = 0.0
-        self._usual_norms = torch.zeros(())
+        self._usual_norms = torch.zeros((), device="cpu")
 
     @property
     def _has_written(self) -> bool:
@@ -148,7 +148,7 @@ class SimulatedGossip:
             return
         state = upgrade_gossip(state)
         self.delays = Delays(**state["delays"])
-        usual = torch.tensor(state["usual_norm"], dtype=torch.float64)
+        usual = torch.tensor(state["usual_norm"], dtype=torch.float64, device="cpu")
         # Replicas may have been added since.
         self._usual_norms = usual if usual.numel() == self._stack.n else usual.mean()
         self._decrease = state["decrease"]

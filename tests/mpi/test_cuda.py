@@ -222,7 +222,12 @@ def test_clipped_sgd_makes_the_host_wait_only_to_check_for_edits(cuda, gpu):
     cuda.waits.clear()
     script.train(range(9, 16))
     assert cuda.waits == {}
-    script.optimizer.register_step_pre_hook(lambda *_: nn.utils.clip_grad_value_(script.model.parameters(), 1e-3))
+
+    def clip_by_hand(*_):
+        for parameter in script.model.parameters():
+            parameter.grad.clamp_(-1e-3, 1e-3)
+
+    script.optimizer.register_step_pre_hook(clip_by_hand)
     with pytest.raises(ValueError, match="was clipped or scaled"):
         script.train([16])
 

@@ -28,7 +28,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     bits_of,
     divide,
     factor_of,
-    find_segment,
+    find_first_block,
     float_of,
     from_bfloat16,
     launch,
@@ -56,6 +56,8 @@ MIN_RANGE = tl.constexpr(reference.MIN_RANGE)
 NEAR_OVERFLOW = tl.constexpr(reference.NEAR_OVERFLOW)
 COLUMNS = tl.constexpr(reference.COLUMNS)
 ODD = tl.constexpr(reference.ODD)
+FINGERPRINT_ROWS = tl.constexpr(8)
+"""A program takes this many rows, since with fewer its search in the table would outlast its work."""
 TILE_LENGTH = ROWS.value * BLOCK.value
 NUMBERED_ENTRY = struct.Struct(f"qqqdq{8 * (ENTRY.value - 5)}x")
 """A `Segment` of `blocks.h` with a single tensor, whose factor is the index of that tensor."""
@@ -84,7 +86,8 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
 def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Tensor:
     """Return a number for each tensor that changes with the words in its memory, their order and its seed."""
     lengths = [tensor.nbytes // word_bytes for tensor in tensors]
-    *first_tiles, tiles = accumulate([-(-length // TILE_LENGTH) for length in lengths], initial=0)
+    tile_length = FINGERPRINT_ROWS.value * COLUMNS.value
+    *first_tiles, tiles = accumulate([-(-length // tile_length) for length in lengths], initial=0)
     segments = map(NUMBERED_ENTRY.pack, lengths, repeat(1), first_tiles, count(), map(Tensor.data_ptr, tensors))
     # The sums lie behind the table, so that they need no launch of their own to start from the seeds.
     table = bytearray().join([*segments, struct.pack(f"{len(seeds)}q", *seeds)])
@@ -160,15 +163,18 @@ def unpack_kernel(values, packed, sizes, length, growth, writes: tl.constexpr, i
 
 @triton.jit(do_not_specialize=["count"])
 def fingerprint_kernel(table, count, is_short: tl.constexpr):
-    segment, length, _, at = find_segment(table, count)
+    segment, first_block = find_first_block(table, count)
+    rows = first_block // ROWS * FINGERPRINT_ROWS + tl.arange(0, FINGERPRINT_ROWS)[:, None]
+    columns = tl.arange(0, COLUMNS)
+    at = rows * COLUMNS + columns[None, :]
     if is_short:
-        words = tl.load(address_of(segment, 0, 0, tl.int16) + at, at < length, 0)
+        words = tl.load(address_of(segment, 0, 0, tl.int16) + at, at < tl.load(segment), 0)
     else:
-        words = tl.load(address_of(segment, 0, 0, tl.int32) + at, at < length, 0)
-    terms = words.to(tl.int64) * weights_of(at % COLUMNS) * weights_of(at // COLUMNS + COLUMNS)
+        words = tl.load(address_of(segment, 0, 0, tl.int32) + at, at < tl.load(segment), 0)
+    terms = tl.sum(words.to(tl.int64) * weights_of(rows + COLUMNS), 0) * weights_of(columns)
     total = table + count * ENTRY + factor_of(segment).to(tl.int32)
     # Integer sums do not depend on the order in which the programs finish.
-    tl.atomic_add(total, tl.sum(tl.sum(terms, 1), 0), sem="relaxed")
+    tl.atomic_add(total, tl.sum(terms, 0), sem="relaxed")
 
 
 @triton.jit

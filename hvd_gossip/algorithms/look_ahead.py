@@ -19,6 +19,8 @@ from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.kept_weights import OWN_ATTRIBUTES, has_custom_step, tensors_in
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.kernels import updates
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 from hvd_gossip.utils.torch_internals import local_tensors, step_without_hooks, take_step_hooks
 
 __all__ = [
@@ -34,8 +36,6 @@ __all__ = [
 CHUNK_PART = 8
 MIN_CHUNK_LENGTH = 1 << 22
 """Looking ahead copies the state of an eighth of the parameters at a time, or of this many values if that is more."""
-MAX_JOINED_LENGTH = 1 << 14
-"""Shorter tensors are joined for a sum, because a call for each would take longer than the copy."""
 OUTLIER_RATIO = 3.0
 """A replica looks ahead with at most this multiple of its usual clipped gradient, or of a limit on values."""
 USUAL_DECAY = 0.8
@@ -117,17 +117,20 @@ def clones(tensors: Sequence[Any]) -> Sequence[Tensor]:
 
 
 def clipped_gradients(parameters: Sequence[Tensor], factor: Tensor | float, max_value: float | None) -> list[Tensor]:
-    gradients = list(clones([parameter.grad for parameter in parameters]))
+    gradients: list[Any] = [parameter.grad for parameter in parameters]
     if not gradients:
         return gradients
     if isinstance(factor, Tensor) or factor != 1:
         # A CPU would convert a number anew for each gradient.
         dtype = accumulation_dtype(gradients[0].dtype.to_real())
-        device = factor.device if isinstance(factor, Tensor) else "cpu"
-        scale = torch.as_tensor(factor, dtype=dtype, device=device)
-        for _, group in groupby(gradients, attrgetter("device")):
-            members = list(group)
-            torch._foreach_mul_(members, scale if scale.is_cpu else scale.to(members[0].device))
+        scale = torch.as_tensor(factor, dtype=dtype, device=factor.device if isinstance(factor, Tensor) else "cpu")
+        scaled: list[Tensor] = []
+        for device, group in groupby(gradients, attrgetter("device")):
+            scaled += torch._foreach_mul(list(group), scale if scale.is_cpu else scale.to(device))
+        gradients = scaled
+    else:
+        # Some optimizers write to their gradients.
+        gradients = list(clones(gradients))
     if max_value is not None:
         torch._foreach_clamp_min_(gradients, -max_value)
         torch._foreach_clamp_max_(gradients, max_value)
@@ -217,16 +220,5 @@ def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict
 @torch.no_grad()
 def inner_product(gradients: Sequence[Tensor], ahead: Sequence[Tensor], common: Sequence[Tensor]) -> Tensor:
     """Return `<g, y - x>`, summed over the local replicas or shards, without waiting for a GPU."""
-    triples = list(zip(*map(local_tensors, (gradients, ahead, common)), strict=True))
-    device = triples[0][1].device
-    sums = []
-    for chunk in split_by_length(triples, [y.numel() for _, y, _ in triples]):
-        g, y, x = zip(*chunk, strict=True)
-        products = torch._foreach_sub(y, x)
-        torch._foreach_mul_(products, [gradient.to_dense().conj() for gradient in g])
-        long = [product for product in products if product.numel() > MAX_JOINED_LENGTH]
-        if short := [product.flatten().to(device) for product in products if product.numel() <= MAX_JOINED_LENGTH]:
-            long.append(torch.cat(short))
-        # Parameters may be infinite, as the logits of a mask are.
-        sums += [product.real.nansum(dtype=torch.float32).to(device) for product in long]
-    return torch.stack(sums).sum()
+    dense = [g if g.layout is torch.strided else g.to_dense() for g in local_tensors(gradients)]
+    return updates.inner_product(TensorList(dense), TensorList(local_tensors(ahead)), TensorList(local_tensors(common)))

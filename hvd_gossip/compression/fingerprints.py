@@ -10,9 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.compression.four_bits import fingerprint
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.tensors import has_no_gaps
 
-__all__ = ["Fingerprints", "checksums", "read_fingerprints", "take_fingerprints"]
+__all__ = ["Fingerprints", "checksums", "compare_fingerprints", "read_fingerprints", "take_fingerprints"]
 
 
 class Fingerprints(NamedTuple):
@@ -93,3 +94,17 @@ def read_fingerprints(*taken: Fingerprints) -> list[int]:
         for place, number in zip(places[device], torch.cat(parts).tolist(), strict=True):
             numbers[place] = number
     return numbers
+
+
+def compare_fingerprints(old: Sequence[Fingerprints], new: Sequence[Fingerprints], waits: bool) -> Tensor | bool:
+    """Return whether any fingerprints differ. Unless the host `waits`, the answer for a single GPU stays there."""
+    before = [batch for fingerprints in old for batch in fingerprints.batches]
+    after = [batch for fingerprints in new for batch in fingerprints.batches]
+    vectors = [vector for _, vector in (*before, *after)]
+    is_on_gpu = len({vector.device for vector in vectors}) == 1 and accelerator.has_streams(vectors[0])
+    if is_on_gpu and not waits and [indices for indices, _ in before] == [indices for indices, _ in after]:
+        first, second = torch.cat(vectors).chunk(2)
+        return (first != second).any()
+    numbers = read_fingerprints(*old, *new)
+    count = sum(fingerprints.length for fingerprints in old)
+    return numbers[:count] != numbers[count:]

@@ -168,9 +168,28 @@ class Rounds:
         return bucket, mean
 
     def _submit(self, mean: BucketMean, values: Tensor, is_copy: bool = True) -> None:
+        self._enqueue(partial(self._average, mean, values, is_copy), values)
+
+    def _enqueue(self, function: Callable[[], None], tensor: Tensor) -> None:
         assert self._thread is not None
-        task = accelerator.enqueued_beside(partial(self._average, mean, values, is_copy), values)
+        task = accelerator.enqueued_beside(function, tensor)
         self._tasks.append(self._thread.submit(self._run_in_thread, task, self._tasks[-1:]))
+
+    def run_after_buckets(self, start: Callable[[], Callable[[], bool]], like: Tensor) -> concurrent.futures.Future:
+        """After `send_all`, let the second thread take part in another operation of all ranks.
+
+        Args:
+            start: Starts the operation, and returns a function that tells whether it is done.
+            like: A tensor on the GPU for which `start` may wait.
+        """
+
+        def run() -> None:
+            with self._waiting_for:
+                if not self._vote.any("leaves"):
+                    stall.wait(start())
+
+        self._enqueue(run, like)
+        return self._tasks[-1]
 
     def send_rest(self) -> None:
         """Start the means of all other buckets, if this round has begun in the background."""

@@ -6,12 +6,15 @@ import triton
 import triton.language as tl
 
 from hvd_gossip.mixing.kernels.gpu_tiles import (
+    INFINITE,
+    address_of,
     factor_of,
     find_segment,
     from_bfloat16,
     launch,
     length_of,
     load_values,
+    magnitude_of,
     root_of,
     rows_of,
     store_values,
@@ -60,3 +63,23 @@ def correct_momenta_kernel(table, count, kind: tl.constexpr):
         )
         change = factor_of(segment) * tl.where(before == after, 0.0, before - after) * roots
         store_values(segment, 0, row, at, length, load_values(segment, 0, row, at, length, kind) + change, kind)
+
+
+@triton.jit(do_not_specialize=["count"])
+def inner_product_kernel(table, count, kind: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    products = tl.zeros(at.shape, tl.float32)
+    for row in range(rows_of(segment)):
+        difference = load_values(segment, 1, row, at, length, kind) - load_values(segment, 2, row, at, length, kind)
+        product = load_values(segment, 0, row, at, length, kind) * difference
+        products += tl.where(magnitude_of(product) > INFINITE, 0.0, product)
+    # Atomic sums would depend on the order in which the programs finish.
+    tl.store(address_of(segment, 3, 0, tl.float32) + tl.program_id(0), tl.sum(tl.sum(products, 1), 0))
+
+
+@triton.jit(do_not_specialize=["count"])
+def copy_either_kernel(table, count, kind: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    source = 1 - tl.load(address_of(segment, 2, 0, tl.uint8)).to(tl.int32)
+    for row in range(rows_of(segment)):
+        store_values(segment, 1 - source, row, at, length, load_values(segment, source, row, at, length, kind), kind)

@@ -42,3 +42,25 @@ correct_momenta(const Segment *segments, int count)
         }
     }
 }
+
+CLONES void
+inner_product(const Segment *segments, int count)
+{
+    EACH_ROW(segment, row) {
+        const float *g = ROW(float, segment, 0, row), *y = ROW(float, segment, 1, row);
+        const float *x = ROW(float, segment, 2, row);
+        floats sums = {0};
+        for (int64_t at = 0; at < segment->length; at += BLOCK) {
+            floats gradient[VECTORS], ahead[VECTORS], common[VECTORS], block = {0};
+            load_values(gradient, g + at, segment->length - at);
+            load_values(ahead, y + at, segment->length - at);
+            load_values(common, x + at, segment->length - at);
+            EACH(i, VECTORS) {
+                const floats product = gradient[i] * (ahead[i] - common[i]);
+                block += (floats)((ints)product & (product == product));
+            }
+            sums += block;
+        }
+        EACH(lane, LANES) *ROW(float, segment, 3, 0) += sums[lane];
+    }
+}

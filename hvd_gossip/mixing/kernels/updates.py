@@ -1,4 +1,4 @@
-"""Elementwise changes of parameters, such as gossip's gain and momentum correction, and a search for writes.
+"""Elementwise changes of parameters, such as gossip's gain and momentum correction, and its inner product.
 
 A value that has not changed contributes a difference of exactly zero, even if it is infinite, as masked logits are.
 """
@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.kernels.segments import Kernels, fill_table
+from hvd_gossip.mixing.kernels.segments import BLOCK, TILE_BLOCKS, Kernels, column_of, fill_table
 from hvd_gossip.mixing.kernels.tensor_lists import DENSE, Mask, TensorList, elementwise, layout_of
 
-__all__ = ["Corrections", "correct_momenta", "lerp", "scale_updates", "subtract"]
+__all__ = ["Corrections", "copy_either", "correct_momenta", "inner_product", "lerp", "scale_updates", "subtract"]
 
 
 class Corrections(NamedTuple):
@@ -97,6 +97,40 @@ def correct_momenta(corrections: Corrections) -> None:
             momentum.addcmul_(change, squares.sqrt(), value=float(factors[index]))
 
 
+def inner_product(gradients: TensorList, ahead: TensorList, common: TensorList) -> Tensor:
+    """Return the sum of `<g, y - x>` over some tensors in float32, without waiting for a GPU. NaNs count as zeros."""
+    lists = [gradients, ahead, common]
+    fits, rows, lengths = elementwise(*[tensors.forms for tensors in lists])
+    kinds, others = KERNELS.split(gradients, gradients.forms.is_present, fits)
+    sums = []
+    for like, indices in kinds:
+        # Each program of a GPU writes a sum of its own.
+        tiles = int(lengths[indices].sum()) // (TILE_BLOCKS * BLOCK) + len(indices)
+        parts = like.new_zeros(tiles, dtype=torch.float32)
+        table = fill_table([*[tensors.column for tensors in lists], column_of(parts)], lengths, rows)
+        KERNELS.run_table("inner_product", like, table[indices])
+        sums.append(parts.sum())
+    for index in others:
+        g, y, x = (tensors.tensors[index] for tensors in lists)
+        sums.append((y - x).mul_(g.conj()).real.nansum(dtype=torch.float32))
+    device = ahead.tensors[0].device
+    return sums[0].to(device) if len(sums) == 1 else torch.stack([part.to(device) for part in sums]).sum()
+
+
+def copy_either(first: TensorList, second: TensorList, keeps_first: Tensor) -> None:
+    """Make two lists on a GPU equal. A boolean on that GPU, which the host does not read, says which one stays."""
+    fits, rows, lengths = elementwise(first.forms, second.forms)
+    # Only Triton has this kernel, because a CPU can read the boolean and copy.
+    kinds, others = KERNELS.split(first, first.forms.is_present, fits & bool(KERNELS.triton(keeps_first.device)))
+    for like, indices in kinds:
+        table = fill_table([first.column, second.column, column_of(keeps_first)], lengths, rows)
+        KERNELS.run_table("copy_either", like, table[indices])
+    for index in others:
+        kept = torch.where(keeps_first, first.tensors[index], second.tensors[index])
+        first.tensors[index].copy_(kept)
+        second.tensors[index].copy_(kept)
+
+
 def run_elementwise(
     name: str, lists: Sequence[TensorList], factors: np.ndarray, where: Mask, *scalars: float
 ) -> list[int]:
@@ -117,7 +151,13 @@ def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Te
     scale_updates(TensorList([parameter]), TensorList([copy]), np.array([1.5]), 0.5)
     lists = [TensorList([tensor]) for tensor in (parameter, copy + 1, momentum, roots.square())]
     correct_momenta(Corrections(lists[0], lists[1], lists[2], lists[3], np.array([0.25])))
-    return [parameter, copy, momentum, lerp(momentum, roots, 0.25)]
+    small = torch.arange(3 * 1500, dtype=torch.float32, device="cpu").view(3, -1) % 11
+    whole_numbers = [TensorList([tensor]) for tensor in small.to(device, dtype)]
+    product = inner_product(*whole_numbers)
+    for keeps_first, tensors in zip((True, False), whole_numbers, strict=False):
+        copy_either(tensors, lists[1], torch.full((), keeps_first, device=device))
+    copies = [tensors.tensors[0] for tensors in whole_numbers]
+    return [parameter, copy, momentum, lerp(momentum, roots, 0.25), product, *copies]
 
 
 KERNELS = Kernels("hvd_gossip.mixing.kernels._updates", "hvd_gossip.mixing.kernels.gpu_updates", example)

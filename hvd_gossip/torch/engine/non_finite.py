@@ -19,7 +19,7 @@ from hvd_gossip.utils.accelerator import HostCopy
 from hvd_gossip.utils.torch_internals import calling_scaler, current_scale, set_found_overflow, sparse_entries
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "gradients_of", "loss_scale", "unscale"]
+__all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "gradients_of", "has_scaler", "loss_scale", "unscale"]
 
 NUMBERS: dict[torch.dtype, type[ctypes.c_float | ctypes.c_double]] = {
     torch.float32: ctypes.c_float,
@@ -147,9 +147,14 @@ def gradients_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
     return [p.grad for p in parameters_of(optimizer) if p.grad is not None]
 
 
+def has_scaler(optimizer: Any) -> bool:
+    """Return whether a GradScaler has called the step."""
+    return getattr(optimizer, "found_inf", None) is not None
+
+
 def unscale(optimizer: Any) -> ScalerState:
     """Divide gradients by a GradScaler's factor, where there is one, and return whether they overflowed."""
-    if getattr(optimizer, "found_inf", None) is None:
+    if not has_scaler(optimizer):
         return ScalerState()
     overflow = bool(optimizer.found_inf)
     if optimizer.grad_scale is not None:

@@ -18,7 +18,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback.clipping import clip_factor
 from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.algorithms.look_ahead import OUTLIER_RATIO, bounded_factor
-from hvd_gossip.compression.fingerprints import Fingerprints, read_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import Fingerprints, compare_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.stamps import Stamps
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses
@@ -68,7 +68,8 @@ class PlainLoop:
 
     Attributes:
         defers_mean: Whether the gradients stay this rank's own until the step. All ranks change it together.
-        compares_values: Whether to look for edits through `data`, which takes two passes and a wait for a GPU.
+        compares_values: Whether to look for edits through `data`, which takes two passes over the gradients.
+        unread_edit: Whether `find_causes` has found such an edit, if only a GPU knows that yet.
         is_clipping: Whether it is inside one of PyTorch's clipping functions itself.
         last_call: The clipping of the last step in which this rank had a gradient.
         factor: The factor that has clipped the last mean.
@@ -92,6 +93,7 @@ class PlainLoop:
         self._causes: set[Cause] = set()
         self._stamps: Stamps | None = None
         self._fingerprints: list[Fingerprints] = []
+        self.unread_edit: Tensor | bool = False
         self._call: ClipCall | None = None
         self._has_watched_pass = False
         self._has_clipped = False
@@ -244,8 +246,10 @@ class PlainLoop:
         """Return all that was not plain about this step. A rank without gradients clips as it did the last time."""
         passes = self._passes
         # Each stretch between two allowed edits has given a pair.
-        numbers = read_fingerprints(*self._fingerprints[::2], *self._fingerprints[1::2])
-        if numbers[: len(numbers) // 2] != numbers[len(numbers) // 2 :]:
+        is_edited = compare_fingerprints(self._fingerprints[::2], self._fingerprints[1::2], waits=not self.defers_mean)
+        if isinstance(is_edited, Tensor):
+            self.unread_edit = is_edited
+        elif is_edited:
             self.note(Cause.EDIT)
         if passes.is_superseded:
             self.note(Cause.OPTIMIZERS)

@@ -11,7 +11,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.look_ahead import CommonStep, inner_product, with_attributes_of
-from hvd_gossip.compression.fingerprints import Fingerprints, read_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import Fingerprints, compare_fingerprints, take_fingerprints
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.mixing.kernels.updates import copy_either
 from hvd_gossip.mixing.layout import kind_of
 from hvd_gossip.torch.engine.base import Owner
 from hvd_gossip.torch.engine.plain_loop import Cause, PlainLoop
@@ -52,6 +54,7 @@ class CommonModel:
         tensors: The copies. They are the common model only while `is_ahead`, and otherwise the parameters are.
         is_ahead: Whether the parameters have looked ahead.
         has_written: Whether they hold a write of the script, which the common model lacks.
+        unread_write: Whether the last `go_back` has found such a write, if only a GPU knows that yet.
         has_edited_state: Whether the optimizer's state holds one, which has replaced a late update.
         left: The fingerprints of the parameters after the last step, if the next one may be late.
     """
@@ -63,6 +66,8 @@ class CommonModel:
         self.tensors: list[Tensor] = []
         self.is_ahead = False
         self.has_written = False
+        self.unread_write: Tensor | bool = False
+        self._equals_parameters = False
         self.has_edited_state = False
         self.left: Fingerprints | None = None
         self._state: StateStamps | None = None
@@ -78,7 +83,7 @@ class CommonModel:
         return self._state is not None
 
     def watch(self, compares_values: bool) -> None:
-        """Remember what a step has left. The values of the parameters take a pass and a wait for a GPU."""
+        """Remember what a step has left. The values of the parameters take a pass."""
         self._state = StateStamps(self._runner.user_optimizer)
         self.left = take_fingerprints(self.values) if compares_values else None
 
@@ -95,6 +100,12 @@ class CommonModel:
                 wholes = self._parameters.wholes
                 self.tensors = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
         torch._foreach_copy_(list(local_tensors(self.tensors)), list(values))
+        self.is_ahead = True
+
+    def keep_parameters(self) -> None:
+        """Do that for the parameters, just after `go_back`."""
+        if not self._equals_parameters:
+            self.keep(self.values)
         self.is_ahead = True
 
     def inner_product(self) -> Tensor | float:
@@ -124,25 +135,30 @@ class CommonModel:
         self.has_edited_state |= self.is_ahead
         return True
 
-    def find_writes(self) -> bool:
-        """Return whether the parameters hold a write that the common model lacks."""
+    def find_writes(self, waits: bool = True) -> Tensor | bool:
+        """Return whether the parameters hold a write that the common model lacks, as `compare_fingerprints` does."""
         self._find_state_edit()
         if self.has_written or self.left is None:
             return self.has_written
-        numbers = read_fingerprints(self.left, take_fingerprints(self.values))
-        return numbers[: self.left.length] != numbers[self.left.length :]
+        return compare_fingerprints([self.left], [take_fingerprints(self.values)], waits)
 
-    def go_back(self, measures: bool) -> float:
-        """Give the parameters the common values, unless the script has written to them. Return the excess loss."""
-        # A GPU gets this work before the host waits for the fingerprints.
+    def go_back(self, measures: bool, waits: bool = True) -> Tensor | float:
+        """Give the parameters the common values, unless the script has written to them. Return the excess loss.
+
+        Unless the host `waits`, a GPU decides that alone, and leaves its answer in `unread_write`.
+        """
         product = self.inner_product() if measures and self.is_ahead else 0.0
-        if self.find_writes() and not self.has_written:
+        has_written = self.find_writes(waits)
+        self.unread_write = has_written if isinstance(has_written, Tensor) else False
+        if has_written is True and not self.has_written:
             self.has_written = True
             self._loop.note(Cause.WEIGHTS)
-        excess = 0.0 if self.has_written else float(product) / 2
-        if self.is_ahead and not self.has_written:
+        self._equals_parameters = self.is_ahead and not self.has_written
+        if self._equals_parameters and isinstance(has_written, Tensor):
+            copy_either(TensorList(self.values), TensorList(local_tensors(self.tensors)), keeps_first=has_written)
+        elif self._equals_parameters:
             torch._foreach_copy_(self.values, list(local_tensors(self.tensors)))
         self.left = None
         self._state = None
         self.is_ahead = False
-        return excess
+        return 0.0 if self.has_written else product / 2

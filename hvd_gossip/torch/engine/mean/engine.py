@@ -36,7 +36,14 @@ from hvd_gossip.torch.engine.gradient_warnings import (
 )
 from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
 from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
-from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, loss_scale, unscale
+from hvd_gossip.torch.engine.non_finite import (
+    correct_scaler,
+    gradients_of,
+    has_overflow,
+    has_scaler,
+    loss_scale,
+    unscale,
+)
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.torch_internals import has_several_gradient_hooks
@@ -286,15 +293,15 @@ class MeanEngine(Engine):
         """Make the gradients, replicas and hyperparameters of all ranks equal, and return whether they update."""
         runner = self._runner
         tensors = self._parameters.tensors
-        has_scaler = getattr(optimizer, "found_inf", None) is not None
-        scale = loss_scale(optimizer) if has_scaler else None
+        is_scaled = has_scaler(optimizer)
+        scale = loss_scale(optimizer) if is_scaled else None
         step = Step(
             replica=self._replicas.fingerprint(tensors, runner.step_count),
             compares=self._replicas.compares_values,
             options=hash(tuple(options_of(optimizer).values())),
-            has_scaler=has_scaler,
+            has_scaler=is_scaled,
             scale=None if scale is None else float(scale),
-            overflow=has_scaler and bool(optimizer.found_inf),
+            overflow=is_scaled and bool(optimizer.found_inf),
             unscale=partial(unscale, optimizer),
             clipping=self._passes.clipping,
             has_short_group=self._passes.warnings.has_short_group,
@@ -314,7 +321,7 @@ class MeanEngine(Engine):
             self._share_scale(agreement, scale)
         overflow = tally.anyone.overflow or tally.scales_differ
         skips = tally.anyone.has_scaler and (overflow or self._has_overflowed_in_transit(optimizer))
-        if has_scaler and skips != step.overflow:
+        if is_scaled and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips
 

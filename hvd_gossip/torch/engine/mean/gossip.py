@@ -6,6 +6,7 @@ own until the step, which may then be late. All ranks begin and end that togethe
 Everything irregular has one answer: finish the late mean, make the replicas equal, and block for a while. Such a
 *repair* needs all ranks, and in a late step none may wait for more than the others' reports. So it takes place at once
 if the step blocks or is irregular on all ranks, and otherwise in the next step. Until then, a rank keeps its writes.
+The host of a late step never waits for that step's work on a GPU, so what only values show counts as found a step later.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from hvd_gossip.torch.engine.mean.common_model import CommonModel
 from hvd_gossip.torch.engine.mean.engine import MeanEngine
 from hvd_gossip.torch.engine.mean.equal_replicas import options_of
 from hvd_gossip.torch.engine.mean.reports import PURPOSE, Leader, OwnReport, PendingReport, Report
-from hvd_gossip.torch.engine.non_finite import gradients_of, unscale
+from hvd_gossip.torch.engine.non_finite import gradients_of, has_scaler, unscale
 from hvd_gossip.torch.engine.plain_loop import Cause, ClipCall, PlainLoop
 from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
 from hvd_gossip.utils.logs import get_logger
@@ -78,6 +79,7 @@ class GossipEngine(MeanEngine):
         ranks = self._runner.joining_ranks
         with self._resources.collect():
             self._ranks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("reports"))
+            self._sums_comm = ranks.duplicate()
         self.feedback = self._delays = delays
         self._leader = Leader()
         self._opening: Header | None = None
@@ -205,10 +207,11 @@ class GossipEngine(MeanEngine):
             self._end_step()
             return result
         optimizer = self._runner.user_optimizer
-        with loop.allowing_writes():
-            self._is_finite = not unscale(optimizer).overflow
-            if not self._is_finite:
-                torch._foreach_zero_(gradients_of(optimizer))
+        if has_scaler(optimizer):
+            with loop.allowing_writes():
+                self._is_finite = not unscale(optimizer).overflow
+                if not self._is_finite:
+                    torch._foreach_zero_(gradients_of(optimizer))
         with calling_step_hooks(optimizer):
             loop.close(self._runner.is_idle)
             super().step(partial(timer.compute, step_without_hooks, optimizer), None)
@@ -243,7 +246,7 @@ class GossipEngine(MeanEngine):
             return
         if self._common.is_watching and self._replicas.has_written(self._parameters.tensors):
             self._loop.note(Cause.WEIGHTS)
-        report = self._start_report().wait()
+        report = self._read(self._start_report())
         self._delays.count_step(is_late=False)
         self._follow(report)
 
@@ -266,15 +269,13 @@ class GossipEngine(MeanEngine):
             delays.observe(self._excess, self._tolerance)
             self._excess = None
         run = delays.run
-        is_late = self._plans_late_step and not self._needs_repair
-        if pending.is_irregular and pending.wait().all_are_irregular:
-            is_late = False
+        is_late = self._plans_late_step and not self._needs_repair and not pending.are_all_irregular()
         delays.count_step(is_late)
         if is_late:
             update = CommonStep(self._runner.user_optimizer)
             self._begin_late_step(LateStep(pending, update, self._loop.last_call, run))
             return False
-        return self._block(pending.wait(), run)
+        return self._block(self._read(pending), run)
 
     @property
     def _tolerance(self) -> float:
@@ -282,17 +283,24 @@ class GossipEngine(MeanEngine):
 
     def _start_report(self) -> PendingReport:
         pending = self._report()
-        if self._saved and not pending.wait().loads_differ:
+        if self._saved and not pending.do_loads_differ():
+            self._read(pending)
             self._continue_from_saved()
             pending = self._report()
         self.traffic.count_allreduce(torch.empty(pending.nbytes, dtype=torch.uint8, device="cpu"), self._ranks.size)
         return pending
 
+    def _read(self, pending: PendingReport) -> Report:
+        report = pending.wait()
+        self._common.has_written |= pending.finds_write
+        return report
+
     def _report(self) -> PendingReport:
         """Return to the common model, and tell the other ranks about this step."""
         runner = self._runner
         loop = self._loop
-        excess = self._common.go_back(measures=loop.defers_mean)
+        waits = not loop.defers_mean or self._replicas.has_written(self._parameters.tensors)
+        excess = self._common.go_back(loop.defers_mean, waits)
         causes = loop.find_causes() if self._method.may_delay else ()
         shards = self._ranks.size // self._world.size
         compares = loop.defers_mean and self._delays.steps % CHECKED_EVERY == 0 and shards == 1
@@ -307,12 +315,14 @@ class GossipEngine(MeanEngine):
             update=hash((*options.values(), is_idle_leader, digest(loop.last_call))),
             model=digest(checksums(self._common.values)) if compares else None,
             kinds=[self._is_finite and kind for kind in self.agreement.reducer.kinds()] if loop.defers_mean else (),
+            unread_write=self._common.unread_write,
+            unread_edit=loop.unread_edit,
             excess=excess * shards,
-            decrease=float(self._decrease) * shards,
+            decrease=self._decrease * shards,
             options=leading,
         )
         self._decrease = 0.0
-        return PendingReport(self._ranks, own)
+        return PendingReport(self._ranks, self._sums_comm, own)
 
     def _block(self, report: Report, run: int) -> bool:
         """Take the mean in the step, because the script has not waited for it."""
@@ -352,8 +362,10 @@ class GossipEngine(MeanEngine):
         with profile_range("exchange"), self.traffic.timed():
             reducer.open()
             is_under_way = reducer.rounds.send_all()
+        if is_under_way:
+            late.report.leave_sums_to(reducer.rounds)
         self._late = late
-        self._common.keep(self._common.values)
+        self._common.keep_parameters()
         if self._is_finite:
             with profile_range("update"):
                 timer.compute(look_ahead, self._runner.user_optimizer, *self._loop.clipping_ahead(self._runner.scale))
@@ -370,7 +382,7 @@ class GossipEngine(MeanEngine):
             return
         with profile_range("exchange"), self.traffic.timed(), Blocked(), torch.inference_mode(False):
             self.agreement.reducer.rounds.rest()
-            report = late.report.wait()
+            report = self._read(late.report)
             self._receive(report)
         timer.compute(self._loop.clip_mean, late.clipping, self._common.tensors)
         if report.any_is_finite:
@@ -421,7 +433,7 @@ class GossipEngine(MeanEngine):
         self.finish_late_step()
         if self._common.left is None and not self._common.has_written:
             return super().show_common_model(ids)
-        has_written = self._common.find_writes()
+        has_written = bool(self._common.find_writes())
         common: Sequence[Tensor] = self._common.tensors if self._common.is_ahead and not has_written else ()
         if self._saved and (own := self._saved["ahead"]) and self._has_values_of(own):
             common = own["common"]

@@ -1,18 +1,29 @@
-"""What the ranks of gossip tell each other in each step. Like the mean, it may be read one step late."""
+"""What the ranks of gossip tell each other in each step. Like the mean, it may be read one step late.
+
+A report has a header with what the host knows, and sums of numbers that a GPU may have yet to compute. In a late step,
+the thread of the exchange waits for these, so that the script goes on.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.transport.headers import Header
+from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.torch.engine.plain_loop import Cause
+from hvd_gossip.utils.accelerator import HostCopy
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 __all__ = ["PURPOSE", "Leader", "OwnReport", "PendingReport", "Report"]
 
@@ -67,6 +78,8 @@ class OwnReport(NamedTuple):
         update: A fingerprint of its hyperparameters and its deferred clipping.
         model: A fingerprint of its common model, or None if these are not compared.
         kinds: Its `Reducer.kinds`, if the step may be late.
+        unread_write: Whether a GPU has found a write that `has_written` lacks.
+        unread_edit: Whether it has found an edit of the gradients that `causes` lacks.
         excess: Its excess loss.
         decrease: The decrease that its last look-ahead has predicted.
         options: The hyperparameters that all ranks take from it, or as many zeros.
@@ -79,8 +92,10 @@ class OwnReport(NamedTuple):
     update: int
     model: int | None
     kinds: Sequence[bool]
-    excess: float
-    decrease: float
+    unread_write: Tensor | bool
+    unread_edit: Tensor | bool
+    excess: Tensor | float
+    decrease: Tensor | float
     options: Sequence[float]
 
 
@@ -90,8 +105,6 @@ class Report(NamedTuple):
     any_is_finite: bool
     any_has_written: bool
     causes: list[Cause]
-    all_are_irregular: bool
-    loads_differ: bool
     updates_differ: bool
     kinds: Sequence[bool]
     checksum: int
@@ -103,33 +116,74 @@ class Report(NamedTuple):
 class PendingReport:
     """Starts the exchange of the reports. A rank may wait for it without the others, once these have started it.
 
+    Args:
+        ranks: Exchange the headers.
+        sums_comm: The same ranks, for the sums. A second thread may start those.
+        own: What this rank says.
+
     Attributes:
-        is_irregular: Whether this rank has reported anything that should make the step block.
+        is_irregular: Whether this rank's header has anything that should make the step block.
+        finds_write: Whether `own.unread_write` has turned out true, once the sums have arrived.
     """
 
-    def __init__(self, ranks: CollectiveChecks, own: OwnReport) -> None:
+    def __init__(self, ranks: CollectiveChecks, sums_comm: Intracomm, own: OwnReport) -> None:
         self._ranks = ranks
+        self._sums_comm = sums_comm
         self.is_irregular = own.has_written or bool(own.causes)
+        self.finds_write = False
         flags: dict[str, Any] = {cause.name: cause in own.causes for cause in Cause}
         flags |= {"finite": own.is_finite, "written": own.has_written, "plain": not self.is_irregular}
         numbers = {"loaded": own.loaded, "update": own.update, "model": own.model}
         self._vote = Header(ranks, flags, numbers, own.kinds)
-        self._sums = np.array([own.excess, own.decrease, *own.options], np.float64)
-        self._request = start_allreduce(ranks.comm, self._sums, MPI.SUM)
+        terms = [own.unread_write, own.unread_edit, own.excess, own.decrease, *own.options]
+        self._tensors = {index: term for index, term in enumerate(terms) if isinstance(term, Tensor)}
+        self._copies = {index: HostCopy(term) for index, term in self._tensors.items()}
+        self._sums = np.array([0 if isinstance(term, Tensor) else term for term in terms], np.float64)
+        self._test: Callable[[], bool] | None = None
+        self._task: Future[Any] | None = None
         self.nbytes = self._vote.message.nbytes + self._sums.nbytes
+        if all(copy.has_arrived() for copy in self._copies.values()):
+            self._test = self._start_sums()
+
+    def _start_sums(self) -> Callable[[], bool]:
+        for index, copy in self._copies.items():
+            self._sums[index] = float(copy.values())
+        self.finds_write = bool(self._sums[0])
+        return start_allreduce(self._sums_comm, self._sums, MPI.SUM).Test
+
+    def leave_sums_to(self, rounds: Rounds) -> None:
+        """Let the thread of a round whose buckets are under way start the sums, if they still wait for a GPU."""
+        if self._test is None:
+            self._task = rounds.run_after_buckets(self._start_sums, next(iter(self._tensors.values())))
+            self._test = self._task.done
+
+    def _read_header(self) -> Header:
+        self._ranks.wait(self._vote.is_done, PURPOSE)
+        return self._vote
+
+    def are_all_irregular(self) -> bool:
+        """Wait for the headers, and return whether `is_irregular` holds on all ranks."""
+        return self.is_irregular and not self._read_header().any("plain")
+
+    def do_loads_differ(self) -> bool:
+        """Wait for the headers, and return whether the ranks have loaded different states."""
+        return self._read_header().differs("loaded")
 
     def wait(self) -> Report:
         """Return the result."""
-        self._ranks.wait(lambda: self._vote.is_done() and self._request.Test(), PURPOSE)
+        test = self._test = self._test or self._start_sums()
+        self._ranks.wait(lambda: self._vote.is_done() and test(), PURPOSE)
+        if self._task:
+            self._task.result()
         anyone = self._vote.flags()
         differ = self._vote.differences()
-        excess, decrease, *options = self._sums.tolist()
+        writes, edits, excess, decrease, *options = self._sums.tolist()
+        anyone[Cause.WEIGHTS.name] |= bool(writes)
+        anyone[Cause.EDIT.name] |= bool(edits)
         return Report(
             any_is_finite=anyone["finite"],
-            any_has_written=anyone["written"],
+            any_has_written=anyone["written"] or bool(writes),
             causes=[cause for cause in Cause if anyone[cause.name]],
-            all_are_irregular=not anyone["plain"],
-            loads_differ=differ["loaded"],
             updates_differ=differ["update"] or differ["model"],
             kinds=self._vote.bits(),
             checksum=self._vote.checksum(),

@@ -6,7 +6,7 @@ own until the step, which may then be late. All ranks begin and end that togethe
 Everything irregular has one answer: finish the late mean, make the replicas equal, and block for a while. Such a
 *repair* needs all ranks, and in a late step none may wait for more than the others' reports. So it takes place at once
 if the step blocks or is irregular on all ranks, and otherwise in the next step. Until then, a rank keeps its writes.
-The host of a late step never waits for that step's work on a GPU, so what only values show counts as found a step later.
+A late step does not wait for a GPU either, so a write through `data` is repaired there in the next step.
 """
 
 from __future__ import annotations

@@ -218,10 +218,14 @@ def test_scripts_are_valid_and_name_no_path_of_one_machine():
         assert os.sep + "root" + os.sep not in text
 
 
-def test_the_script_of_the_readme_runs(run, tmp_path):
-    """Every rank prints the same loss of the averaged model, smaller than at the start."""
-    block = (ROOT / "README.rst").read_text().split(".. code-block:: python\n")[1]
-    code = textwrap.dedent(re.match(r"(?:\s*\n| {4}.*\n)+", block)[0])
+@pytest.mark.parametrize("example", [0, 1], ids=["the default", "Ada"])
+def test_the_script_of_the_readme_runs(run, tmp_path, example):
+    """Every rank prints the same loss, smaller than at the start. The second example replaces the first one's loop."""
+    blocks = (ROOT / "README.rst").read_text().split(".. code-block:: python\n")[1:]
+    codes = [textwrap.dedent(re.match(r"(?:\s*\n| {4}.*\n)+", block)[0]) for block in blocks]
+    wrapping = "optimizer = hvd.DistributedOptimizer"
+    setup = codes[0][: codes[0].index(wrapping)]
+    code = setup + codes[example][codes[example].index(wrapping) :]
     (tmp_path / "script.py").write_text(code)
     job = run(2, tmp_path / "script.py").check()
     printed = dict(line.split() for line in job.out.splitlines())

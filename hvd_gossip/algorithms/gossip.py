@@ -1,4 +1,4 @@
-"""Gossip without a graph: the mean gradient, one step late where that is safe.
+"""Gossip with late steps: the mean gradient, one step late where that is safe.
 
 All replicas hold the same *common model* x and optimizer state, which only the optimizer changes, with the mean
 gradient. In a *late* step, that mean travels during the next computation, and each replica *looks ahead* meanwhile:
@@ -12,7 +12,8 @@ TCP's slow start: a blocking step ends each *run* of late ones, and runs get lon
 `mean_i <g_i, y_i - x> / 2` is a small part of the *predicted decrease* `mean_i <g_i, x - y_i>` of the step that has led
 to y_i. That ratio depends neither on the scale of the loss nor on a constant in it.
 
-Memory: one copy of the model more than the 4-bit mean. Communication: that of the 4-bit mean.
+Memory: late steps add two copies of the model to that of the 4-bit mean, for the common model and its gradient.
+Communication: that of the 4-bit mean.
 
 Related work: Chen et al., SAPipe: Staleness-Aware Pipeline for Data Parallel DNN Training (NeurIPS 2022).
 """

@@ -26,6 +26,7 @@ from hvd_gossip.graphs.analysis.machine import (
 from hvd_gossip.graphs.analysis.methods import (
     DDP,
     DDP_16_BITS,
+    DDP_COPIES,
     FOUR_BITS,
     GOSSIP,
     MARGIN,
@@ -276,7 +277,7 @@ def _method_row(method: Method, rival: float) -> dict[str, object]:
         "method": method.name,
         "ms/step": " to ".join(format_number(1e3 * seconds) for seconds in ends),
         "kernel ms": format_number(1e3 * method.kernel_seconds),
-        "extra copies": "-" if method.copies is None else f"{method.copies:.1f}",
+        "copies beyond DDP": "-" if method.copies is None else f"{method.copies - DDP_COPIES:.1f}",
         "steps": f"{method.steps:.2f}",
         "time": " to ".join(f"{seconds * method.steps / rival:.2f}" for seconds in ends) if rival else "-",
         "options": method.options,

@@ -15,7 +15,17 @@ from hvd_gossip.graphs.analysis.cost import allreduce_seconds, ring_allreduce_co
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
-__all__ = ["DDP", "DDP_16_BITS", "FOUR_BITS", "GOSSIP", "MEMORY_BANDWIDTH", "Method", "best_ddp", "rank_methods"]
+__all__ = [
+    "DDP",
+    "DDP_16_BITS",
+    "DDP_COPIES",
+    "FOUR_BITS",
+    "GOSSIP",
+    "MEMORY_BANDWIDTH",
+    "Method",
+    "best_ddp",
+    "rank_methods",
+]
 
 DDP = "DDP"
 """The name of PyTorch's DistributedDataParallel, which no option of `hvd-gossip train` selects."""
@@ -42,6 +52,8 @@ STAGE_SECONDS = 17e-12
 IDLE_SECONDS = 1.3e-3
 IDLE_SECONDS_PER_PARAMETER = 3e-12
 """With the mean, a GPU idles for this long between the host's wait for it and the update."""
+DDP_COPIES = 1
+"""The copies of the model that the buckets of DDP take. The table, like docs/gpus.rst, counts memory beyond them."""
 LATE_COPIES = 2.0
 """The copies of the model that late steps add at their peak: the common model, and its gradient."""
 ASYNCHRONOUS_STEPS = 1.49
@@ -94,7 +106,8 @@ def rank_methods(
             can be 0, so no step counts as late by default.
     """
     exchange = allreduce_seconds(training.n, training.parameters, training.machine, training.bytes_per_parameter)
-    allreduce = Method("allreduce", "--algorithm allreduce", training.times.during_backward(exchange), 1.0, copies=1)
+    seconds = training.times.during_backward(exchange)
+    allreduce = Method("allreduce", "--algorithm allreduce", seconds, 1.0, copies=DDP_COPIES)
     ddp = allreduce._replace(name=DDP, options="")
     methods = [ddp, allreduce, *specialized_methods(training)]
     if training.n > 1 and training.bytes_per_parameter > 2:

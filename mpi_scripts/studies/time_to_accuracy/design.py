@@ -2,6 +2,9 @@
 
 The functions here read results and raise `MissingRunsError` at the first ones that are not there, so that a program can
 run these and ask again.
+
+The stored runs of gossip had the limit on late steps of release 0.8, and DiLoCo's schedules were found with an earlier
+4-bit format. Neither has been repeated since.
 """
 
 from __future__ import annotations

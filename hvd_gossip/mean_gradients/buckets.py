@@ -336,8 +336,10 @@ class Destination:
         self._is_dense = is_dense
         self._follows_pass = follows_pass
         self._new: dict[int, Tensor] = {}
-        self._lenders = {key for key, bucket in buckets.lenders.items() if all(map(self._may_replace, bucket.members))}
-        viewed = {part.member for key in self._lenders for part in buckets.lenders[key].parts if part.is_whole}
+        # Receivers have no gradients yet, and a view costs less than a new tensor.
+        lenders = {id(bucket): bucket for bucket in buckets.all} if receivers else buckets.lenders
+        self._lenders = {key for key, bucket in lenders.items() if all(map(self._may_replace, bucket.members))}
+        viewed = {part.member for key in self._lenders for part in lenders[key].parts if part.is_whole}
         indices = [index for index in range(len(is_dense)) if index not in viewed]
         gradients = [self._receivers[index].grad if is_dense[index] else None for index in indices]
         for place in buckets.find_unplanned(indices, gradients):

@@ -166,9 +166,9 @@ def chunks_of(optimizer: Optimizer) -> Iterator[list[tuple[Group, list[Tensor]]]
             yield [(group, chunk)]
 
 
-def split_by_length[T](items: Sequence[T], lengths: Sequence[int], total: int = 0) -> Iterator[list[T]]:
-    """Yield runs of items that make up a small part of a total length, which by default is their own."""
-    limit = max(MIN_CHUNK_LENGTH, (total or sum(lengths)) // CHUNK_PART)
+def split_by_length[T](items: Sequence[T], lengths: Sequence[int], total: int) -> Iterator[list[T]]:
+    """Yield runs of items that make up a small part of a total length."""
+    limit = max(MIN_CHUNK_LENGTH, total // CHUNK_PART)
     chunk: list[T] = []
     filled = 0
     for item, length in zip(items, lengths, strict=True):
@@ -218,7 +218,7 @@ def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict
 
 
 @torch.no_grad()
-def inner_product(gradients: Sequence[Tensor], ahead: Sequence[Tensor], common: Sequence[Tensor]) -> Tensor:
+def inner_product(gradients: Sequence[Tensor | None], ahead: TensorList, common: TensorList) -> Tensor:
     """Return `<g, y - x>`, summed over the local replicas or shards, without waiting for a GPU."""
-    dense = [g if g.layout is torch.strided else g.to_dense() for g in local_tensors(gradients)]
-    return updates.inner_product(TensorList(dense), TensorList(local_tensors(ahead)), TensorList(local_tensors(common)))
+    dense = [g if g is None or g.layout is torch.strided else g.to_dense() for g in local_tensors(gradients)]
+    return updates.inner_product(TensorList(dense), ahead, common)

@@ -18,6 +18,7 @@ from hvd_gossip.compression.fingerprints import checksums
 from hvd_gossip.migrations.states import upgrade_gossip
 from hvd_gossip.mixing.base import Buffers, assign, copies
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.optimizers import LocalOptimizers
 from hvd_gossip.sim.stack import Stack, mean
@@ -89,7 +90,8 @@ class SimulatedGossip:
             self.delays.wait_for_plain_loop()
 
     def _mean_product(self, common: Buffers) -> float:
-        return float(inner_product(self._gradients.values, self._stack.buffers, common)) / self._stack.n
+        total = inner_product(self._gradients.values, TensorList(self._stack.buffers), TensorList(common))
+        return float(total) / self._stack.n
 
     def _clip_own_gradients(self, limit: float) -> None:
         views = [view.unsqueeze(-1).flatten(1) for view in self._gradients.views]

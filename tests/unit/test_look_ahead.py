@@ -1,9 +1,14 @@
 """The updates of a late step of gossip."""
 
+import math
+
 import pytest
 import torch
+from kernel_choice import use_kernels
 
 from hvd_gossip.algorithms.look_ahead import inner_product, look_ahead
+from hvd_gossip.mixing.kernels import updates
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList
 
 
 @pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
@@ -20,4 +25,39 @@ def test_a_parameter_that_is_listed_twice_looks_ahead_as_it_steps():
 @pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr], ids=str)
 def test_the_excess_loss_of_a_sparse_gradient(layout):
     gradient = torch.eye(2).to_sparse(layout=layout)
-    assert inner_product([gradient], [torch.full((2, 2), 3.0)], [torch.ones(2, 2)]) == 4
+    assert inner_product([gradient], TensorList([torch.full((2, 2), 3.0)]), TensorList([torch.ones(2, 2)])) == 4
+
+
+def model_of(seed, dtype):
+    """Return tensors of many lengths and layouts, of which the last has a masked logit."""
+    generator = torch.Generator().manual_seed(seed)
+    shapes = [(2, 3, 4, 5), (4, 6), (), (0,), (1024,), (2500,)]
+    kernel, matrix, *others = (torch.randn(shape, generator=generator).to(dtype) for shape in shapes)
+    others[-1][7] = -math.inf
+    return [kernel.contiguous(memory_format=torch.channels_last), matrix.t(), *others]
+
+
+@pytest.mark.filterwarnings("ignore:invalid value encountered")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
+@pytest.mark.parametrize("kernels", ["c", "triton", "operators"])
+def test_the_inner_product_skips_missing_gradients_and_infinite_weights(kernels, dtype, monkeypatch):
+    use_kernels(kernels, updates.KERNELS, monkeypatch)
+    gradients, ahead, common = (model_of(seed, dtype) for seed in range(3))
+    gradients[-1][7] = 0
+    gradients[2] = None
+    triples = zip(gradients, ahead, common, strict=True)
+    expected = sum((g.double() * (y.double() - x.double())).nansum() for g, y, x in triples if g is not None)
+    total = inner_product(gradients, TensorList(ahead), TensorList(common))
+    # Operators round each of the 3,700 products to the dtype.
+    assert total.item() == pytest.approx(expected.item(), abs=1.0 if dtype is torch.bfloat16 else 1e-3)
+
+
+@pytest.mark.parametrize("keeps_first", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("kernels", ["triton", "operators"])
+def test_a_boolean_in_memory_chooses_the_model_that_stays(kernels, dtype, keeps_first, monkeypatch):
+    use_kernels(kernels, updates.KERNELS, monkeypatch)
+    first, second = model_of(0, dtype), model_of(1, dtype)
+    updates.copy_either(TensorList(first), TensorList(second), torch.tensor(keeps_first))
+    expected = model_of(0 if keeps_first else 1, dtype)
+    assert all(map(torch.equal, first + second, expected + expected))

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.look_ahead import CommonStep, inner_product, with_attributes_of
 from hvd_gossip.compression.fingerprints import Fingerprints, compare_fingerprints, take_fingerprints
-from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.mixing.kernels.tensor_lists import Outline, TensorList
 from hvd_gossip.mixing.kernels.updates import copy_either
 from hvd_gossip.mixing.layout import kind_of
 from hvd_gossip.torch.engine.base import Owner
@@ -64,6 +64,7 @@ class CommonModel:
         self._parameters = runner.parameters
         self._loop = loop
         self.tensors: list[Tensor] = []
+        self._outlines: dict[str, Outline] = {}
         self.is_ahead = False
         self.has_written = False
         self.unread_write: Tensor | bool = False
@@ -96,6 +97,7 @@ class CommonModel:
     def keep(self, values: Sequence[Tensor]) -> None:
         """Make some values the common model, so that the parameters can look ahead."""
         if not self.tensors:
+            self._outlines = {}
             with torch.inference_mode(False):
                 wholes = self._parameters.wholes
                 self.tensors = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
@@ -110,9 +112,19 @@ class CommonModel:
 
     def inner_product(self) -> Tensor | float:
         """Return `<g, y - x>`, summed over this rank's parameters."""
-        pairs = zip(self._parameters.wholes, self.tensors, strict=True)
-        used = [(p.grad, p, x) for p, x in pairs if p.grad is not None]
-        return timer.compute(inner_product, *zip(*used, strict=True)) if used else 0.0
+        gradients = [parameter.grad for parameter in self._parameters.wholes]
+        if all(gradient is None for gradient in gradients):
+            return 0.0
+        return timer.compute(inner_product, gradients, *self._list_both())
+
+    def _list(self, name: str, tensors: Sequence[Tensor]) -> TensorList:
+        """Return this rank's part of some tensors for a kernel, with the last plan if their addresses are the same."""
+        listed = TensorList(local_tensors(tensors), self._outlines.get(name))
+        self._outlines[name] = listed.outline
+        return listed
+
+    def _list_both(self) -> tuple[TensorList, TensorList]:
+        return self._list("parameters", self._parameters.wholes), self._list("copies", self.tensors)
 
     def update(self, step: CommonStep) -> None:
         """Step with the gradients of the copies, unless that would land on top of an edit of the script."""
@@ -155,7 +167,7 @@ class CommonModel:
             self._loop.note(Cause.WEIGHTS)
         self._equals_parameters = self.is_ahead and not self.has_written
         if self._equals_parameters and isinstance(has_written, Tensor):
-            copy_either(TensorList(self.values), TensorList(local_tensors(self.tensors)), keeps_first=has_written)
+            copy_either(*self._list_both(), keeps_first=has_written)
         elif self._equals_parameters:
             torch._foreach_copy_(self.values, list(local_tensors(self.tensors)))
         self.left = None

@@ -41,7 +41,7 @@ MEMORY_BANDWIDTH = 1e12
 """The bytes per second that kernels are assumed to read and write: half of the peak of an A100."""
 KERNEL_BYTES = 22
 """The memory traffic of 4 bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
-LATE_BYTES = 109
+LATE_BYTES = 92
 """What a late step of gossip adds to that with AdamW, mostly for looking ahead."""
 CHECK_BYTES = 8
 """Each rank of a node reads all parameters twice, to find the script's writes."""

@@ -215,10 +215,9 @@ def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
     methods = {method["method"]: method for method in ranked_methods(capsys, *job.split())}
     mean = methods["4-bit mean"]
     assert mean["kernel_seconds_per_step"] == pytest.approx(0.011 / per_node + 0.004)
-    # The GPU also idles between the host's wait for it and the update.
-    assert mean["seconds_per_step"] - 100 - mean["kernel_seconds_per_step"] == pytest.approx(0.0043)
+    assert mean["seconds_per_step"] - 100 == pytest.approx(mean["kernel_seconds_per_step"])
     assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
-    assert methods["gossip"]["kernel_seconds_per_step"] - mean["kernel_seconds_per_step"] == pytest.approx(0.0735)
+    assert methods["gossip"]["kernel_seconds_per_step"] - mean["kernel_seconds_per_step"] == pytest.approx(0.046)
 
 
 @pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e7"])
@@ -324,9 +323,9 @@ SLOW_LINK = "--ranks_per_node 1 --parameters 1000 --compute 0.1 --link inter_nod
 def test_gossip_is_ranked_as_if_no_step_were_late(capsys):
     methods = {method["method"]: method for method in ranked_methods(capsys, "-n", "4", *SLOW_LINK.split())}
     assert methods["gossip"]["seconds_per_step"] == methods["4-bit mean"]["seconds_per_step"] > 0.13
-    assert methods["gossip"]["seconds_per_delayed_step"] == pytest.approx(0.1 + ranking.IDLE_SECONDS, rel=1e-3)
+    assert methods["gossip"]["seconds_per_delayed_step"] == pytest.approx(0.1, rel=1e-3)
     main(["recommend", "ring", "-n", "4", *SLOW_LINK.split()])
-    assert re.search(r"gossip +101.3 to 134.6 ", capsys.readouterr().out)
+    assert re.search(r"gossip +100 to 133.3 ", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(("n", "compression", "part"), [(4, "auto", 0.25), (8, "auto", 0), (4, "none", 0)])

@@ -49,9 +49,6 @@ HOST_SECONDS = 17e-3
 """The host's time for a step of a small model with about 160 tensors."""
 STAGE_SECONDS = 17e-12
 """What each parameter adds to that in each stage."""
-IDLE_SECONDS = 1.3e-3
-IDLE_SECONDS_PER_PARAMETER = 3e-12
-"""With the mean, a GPU idles for this long between the host's wait for it and the update."""
 DDP_COPIES = 1
 """The copies of the model that the buckets of DDP take. The table, like docs/gpus.rst, counts memory beyond them."""
 LATE_COPIES = 2.0
@@ -136,15 +133,14 @@ def four_bit_methods(training: Training, memory_bandwidth: float, delayed_part: 
     within = ring_allreduce_cost(machine.ranks_per_node, training.parameters, machine, training.bytes_per_parameter)
     between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.375 / 8)
     kernels = (KERNEL_BYTES / machine.ranks_per_node + CHECK_BYTES) * training.parameters / memory_bandwidth
-    idle = IDLE_SECONDS + IDLE_SECONDS_PER_PARAMETER * training.parameters
-    exchange = max(within.seconds + between.seconds, host_seconds(training) - idle)
-    seconds = training.times.during_backward(exchange) + idle + kernels
+    exchange = max(within.seconds + between.seconds, host_seconds(training))
+    seconds = training.times.during_backward(exchange) + kernels
     # Besides the buckets, a rank keeps sizes and errors for its slice, and the errors of the sums that it owns.
     copies = 1 + (4 + 2 / nodes) / machine.ranks_per_node / training.bytes_per_parameter
     mean = Method(FOUR_BITS, "--algorithm mean", seconds, 1.0, kernels, copies)
 
     kernels += LATE_BYTES * training.parameters / memory_bandwidth
-    late = training.times.overlapped(exchange) + idle + kernels
+    late = training.times.overlapped(exchange) + kernels
     gossip = Method(GOSSIP, "", seconds, 1.0, kernels, copies + LATE_COPIES, late)
     if delayed_part is not None:
         gossip = gossip._replace(seconds=seconds + delayed_part * (late - seconds), delayed_seconds=None)

@@ -171,9 +171,13 @@ def keep_libraries(names: list[str]) -> None:
 
 
 def skip_destructors() -> None:
-    """Let a process end before the C++ destructors of the libraries that are loaded now, for the same reason."""
+    """Let a process end before the destructors of the libraries that are loaded now, for the same reason."""
     import ctypes
+    import weakref
 
+    # With these, PyTorch would unregister its operators one by one.
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False
     libc = ctypes.CDLL(None)
     if hasattr(libc, "on_exit"):
         libc.on_exit(libc._exit, None)

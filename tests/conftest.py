@@ -38,6 +38,8 @@ def pytest_configure(config: pytest.Config) -> None:
     examples = 100 if config.option.exhaustive else 30
     settings.register_profile("seeded", derandomize=True, deadline=None, max_examples=examples)
     settings.load_profile("seeded")
+    # For tests in which each example trains a model.
+    settings.register_profile("costly", settings.default, max_examples=examples if config.option.exhaustive else 8)
     config.stash[STDERR] = os.dup(2)
     if selects_gpu_tests(config) and has_gpu():
         del os.environ["TRITON_INTERPRET"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
 from harness import SMALL, finish, records, start
 
 DOUBLING = ["--graph", "ada_feedback:target=1e-12", *SMALL]
@@ -13,6 +14,7 @@ def neighbors(run):
     return [record["neighbors_per_step"] for record in records(run)]
 
 
+@pytest.mark.exhaustive
 def test_ranks_continue_with_the_k_of_a_simulation(cli, train, tmp_path):
     cli(0, "simulate", "-n", 8, *DOUBLING, "--epochs", 2, "--run", tmp_path / "first").check()
     continued = ["--init_from", tmp_path / "first", "--keep_epochs", "true"]

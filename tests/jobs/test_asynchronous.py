@@ -33,6 +33,7 @@ def test_an_error_in_the_exchange_ends_the_job_with_its_traceback(run):
     assert "Rank 1 of 3 failed; the job ends." in job.err
 
 
+@pytest.mark.sampled(3, shift=2)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_signals_and_a_killed_rank_end_the_job_and_lose_nothing(start_cli, tmp_path, number):
     """SIGKILL goes to a rank, the others to mpirun; what was saved can be resumed from."""
@@ -53,6 +54,7 @@ def test_signals_and_a_killed_rank_end_the_job_and_lose_nothing(start_cli, tmp_p
     assert saved is None or json.loads((saved / "manifest.json").read_text())["size"] == 3
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_starts_with_the_replicas_that_were_saved(train, tmp_path):
     """What follows depends on the order of exchanges, but parameters, momenta and counters are those of the end."""
     run = tmp_path / "run"
@@ -71,6 +73,7 @@ def test_a_resumed_run_starts_with_the_replicas_that_were_saved(train, tmp_path)
     assert saved["replicas"]["optimizer"]["hvd_gossip"]["step_count"] == 2 * first["asynchrony"]["steps"][1]
 
 
+@pytest.mark.exhaustive
 def test_fast_ranks_do_more_where_all_share_the_samples(train, tmp_path):
     """Every sample once an epoch, whoever takes it."""
     run = tmp_path / "run"

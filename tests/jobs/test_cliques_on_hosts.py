@@ -27,6 +27,7 @@ def test_less_than_two_models_leave_each_of_three_unequal_hosts(run):
         assert models[rank] == pytest.approx(expected, rel=0.1, abs=0.02)
 
 
+@pytest.mark.exhaustive
 def test_the_traffic_on_dense_lattices_is_what_leaves_each_host(run):
     """With four neighbors, the blocks have 4 and 5 members. With six, there is a single block."""
     with nodes.hosts(9, 1) as (settings, _):

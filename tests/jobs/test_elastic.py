@@ -34,6 +34,7 @@ def launch_here(folder, *words, **environment):
     return subprocess.run(command, cwd=folder, env=os.environ | environment, check=False, **options)
 
 
+@pytest.mark.sampled(2, shift=1)
 @needs_hosts
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_hosts_come_and_go_and_only_a_death_loses_steps(tmp_path, training, algorithm):
@@ -162,6 +163,7 @@ def test_a_job_does_not_start_over_when_its_last_commit_is_gone(tmp_path, traini
     assert "all hosts that had its last commit are gone" in hosts.output
 
 
+@pytest.mark.exhaustive
 @needs_hosts
 def test_train_goes_on_within_its_epoch_on_other_hosts(tmp_path):
     run = tmp_path / "run"
@@ -190,6 +192,7 @@ def test_own_states_and_handlers_and_random_numbers_survive_restarts(tmp_path):
     assert "restart 2 " in job.stderr
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "command", "status", "starts", "message"),
     [
@@ -209,6 +212,7 @@ def test_how_a_job_ends(tmp_path, options, command, status, starts, message):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("mishap", "message"), [("mkdir", "failed before hvd.elastic.run"), ("early exit", "ended without continuing")]
 )
@@ -237,6 +241,7 @@ pathlib.Path(os.environ["HOROVOD_RANK"]).write_text(json.dumps(report))
 """
 
 
+@pytest.mark.sampled(3, shift=1)
 @needs_hosts
 @pytest.mark.parametrize("kind", ["plain", "elastic", "tolerant"])
 def test_ranks_get_the_environment_and_the_cores_that_horovodrun_gives_them(tmp_path, kind):

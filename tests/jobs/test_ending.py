@@ -14,13 +14,14 @@ SEQUENCES = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_a_script_shuts_down_and_starts_again(run, name):
     job = run(4, SCRIPTS / "starts_again.py", json.dumps(SEQUENCES[name] * 4), HVD_GOSSIP_SHARED_MEMORY="0").check()
     assert job.out.count("ended") == 4
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(4, shift=3)
 @pytest.mark.parametrize(
     ("algorithm", "on_failure", "callers"),
     [

@@ -82,6 +82,7 @@ def test_image_classification(example):
     assert torch.load("runs/image_classification.pt", weights_only=True)
 
 
+@pytest.mark.exhaustive
 def test_elastic_training(example):
     accuracies = numbers(example("elastic_training"), "on 2 ranks: accuracy #%")
     assert len(accuracies) == 10 and accuracies[-1] > 90
@@ -93,6 +94,7 @@ def check_hook(text: str) -> None:
     assert 400 < numbers(text, "sent # kB")[0] < 500
 
 
+@pytest.mark.exhaustive
 def test_ddp_hook(example):
     check_hook(example("ddp_hook"))
 
@@ -152,12 +154,14 @@ def test_transformers_trainer(example):
     assert numbers(text, "# bits for each byte")[0] < bits_without_context()
 
 
+@pytest.mark.exhaustive
 def test_own_algorithm(example):
     text = example("own_algorithm")
     assert numbers(text, "averaged model: #%")[0] > 85
     assert numbers(text, "simulator: #")[0] < 1e-4
 
 
+@pytest.mark.exhaustive
 def test_own_graph(example):
     """Two rounds of pairs give the exact mean, which no other graph does."""
     text = example("own_graph")
@@ -173,6 +177,7 @@ def test_least_squares(example):
     assert numbers(text, "solution #")[0] < 1e-6
 
 
+@pytest.mark.exhaustive
 def test_slow_rank(example):
     """The schedule follows the clock, so the test asks only for what holds on a busy machine too."""
     out = example("slow_rank")
@@ -182,6 +187,7 @@ def test_slow_rank(example):
     assert numbers(out, "accuracy #%")[-1] > 80
 
 
+@pytest.mark.exhaustive
 def test_ada_by_hand(example):
     neighbors = numbers(example("ada_by_hand"), "neighbors #,")
     assert neighbors[0] == 3 and neighbors[-1] < 3

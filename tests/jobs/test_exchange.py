@@ -18,7 +18,7 @@ def path(request) -> dict[str, str]:
     return {"HVD_GOSSIP_SHARED_MEMORY": request.param}
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
 def test_a_rank_that_dies_ends_the_job(run, path, algorithm, overlap):
     job = run(4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "kill", **path)
@@ -26,7 +26,7 @@ def test_a_rank_that_dies_ends_the_job(run, path, algorithm, overlap):
     assert "is through" not in job.out
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(4, shift=3)
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
 def test_a_rank_that_raises_ends_the_job(run, path, algorithm, overlap):
     job = run(4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "raise", **path)
@@ -58,6 +58,7 @@ def test_a_rank_that_sleeps_too_long_ends_the_job(run, path):
     assert "The job ends." in job.err
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["tiny", "one for each rank"])
 def test_a_job_on_one_machine_starts_without_a_usable_dev_shm(kind):
     size = "1m" if kind == "tiny" else "1g"
@@ -142,6 +143,7 @@ def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
             assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
 
 
+@pytest.mark.exhaustive
 def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--target=1", "--seconds=0.4", "--dirichlet=0.5"]
     options += ["--slow_rank=3", "--periods=[2,7]", "--methods=[Periodic,fit_to_link,AD-PSGD]"]
@@ -158,6 +160,7 @@ def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
     assert all(curve["seconds"][-1] >= 0.4 and curve["steps"][-1] > 0 for [curve] in race.values())
 
 
+@pytest.mark.exhaustive
 def test_each_method_takes_the_shortest_schedule_that_reaches_full_accuracy(cli, tmp_path):
     methods = ["ddp:buckets=2", "gossip:overlap=true,algorithm=(gossip:delay=true)", "local_sgd:period=500"]
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--steps=[60,2]", f"--methods={json.dumps(methods)}"]
@@ -179,6 +182,7 @@ def test_paced_steps_make_synchronous_methods_wait_for_a_straggler_but_not_async
     assert gossip["seconds_to_target"] >= 8 * 0.05 and gossip["steps"][0] <= (9 + 3) / 2
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("option", "message"),
     [
@@ -193,6 +197,7 @@ def test_a_benchmark_with_schedules_refuses_bad_options_in_one_line(cli, option,
     assert job.status and message in job.err and "Traceback" not in job.err
 
 
+@pytest.mark.exhaustive
 def test_a_race_is_tuned_on_held_out_samples_with_the_optimizer_of_its_recipe(cli, tmp_path):
     options = ["--sizes=[]", "--task=characters", "--target=1", "--seconds=0.01", "--lr=1e-9", "--batch_size=2"]
     options += ["--methods=[PowerSGD]", "--low_ranks=[1,2]", "--json", tmp_path / "race.json"]

@@ -12,6 +12,7 @@ import pytest
 from harness import SCRIPTS, assert_same_run, finish, start
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "allreduce", "adpsgd"])
 def test_an_error_on_rank_2_at_step_5_ends_the_job(run, algorithm):
     job = run(4, SCRIPTS / "fails_in_a_step.py", algorithm)
@@ -21,6 +22,7 @@ def test_an_error_on_rank_2_at_step_5_ends_the_job(run, algorithm):
     assert "Traceback (most recent call last)" in job.err
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("option", "message", "lines"),
     [("graph", "did you mean 'ring'?", 1), ("algorithm", "my algorithm needs another graph", 2)],
@@ -123,7 +125,7 @@ def test_a_rank_killed_in_a_checkpoint_leaves_a_run_that_goes_on_as_if_undisturb
     assert all((place / "manifest.json").exists() for place in (folder / "checkpoints").iterdir())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", ["rank_00001.pt", "manifest.json", "about.json", "metrics.jsonl"])
 def test_a_full_disk_ends_the_job_with_one_line_that_names_the_file(run, tmp_path, name):
     job = run(

@@ -50,6 +50,7 @@ def test_every_method_sends_its_bytes_and_takes_the_time_of_the_link(tmp_path):
     assert Image.open(tmp_path / "steps.png").width > 400
 
 
+@pytest.mark.exhaustive
 def test_the_gpus_of_a_node_share_its_link(tmp_path):
     methods = ["ddp", "mean", "hook", "one_peer"]
     _, results = benchmark(tmp_path, "tiny", "--nodes", "2", "--gpus_per_node", "4", "--methods", *methods)
@@ -60,6 +61,7 @@ def test_the_gpus_of_a_node_share_its_link(tmp_path):
     assert [within[method] for method in methods[:3]] == pytest.approx([2 * 3 / 4] * 3, rel=0.01)
 
 
+@pytest.mark.exhaustive
 def test_a_task_file_is_timed_with_its_recipe(tmp_path):
     task = tmp_path / "my $task$.py"
     task.write_text(
@@ -76,6 +78,7 @@ def test_a_task_file_is_timed_with_its_recipe(tmp_path):
     assert results["mean"]["transfers"] == 2
 
 
+@pytest.mark.exhaustive
 def test_a_model_that_fails_does_not_hide_the_next_one(tmp_path):
     (tmp_path / "dies.py").write_text("import os\nos.abort()\n")
     job = python(FOLDER / "gpu_steps.py", tmp_path / "dies.py", "tiny", "--methods", "alone", *QUICK)
@@ -84,7 +87,7 @@ def test_a_model_that_fails_does_not_hide_the_next_one(tmp_path):
     assert "tiny: 0.1M parameters" in job.stdout
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -112,6 +112,7 @@ def test_a_check_that_hangs_is_ended_and_hides_no_other(driver, python):
     assert re.search(r"faulty_checks.py\", line \d+ in hangs", out)
 
 
+@pytest.mark.exhaustive
 def test_checks_fail_when_the_time_for_all_is_over(driver, python):
     found = verdicts(run_job(driver, faulty_job(driver, python, "hangs", "passes"), seconds=2))
     assert [(word, check) for word, check, _ in found] == [("FAIL", "hangs"), ("FAIL", "passes")]
@@ -174,6 +175,7 @@ def test_the_benchmark_of_sharded_replicas_times_gossip_beside_hsdp():
     assert re.search(r"^gossip .* ms ", job.out, re.MULTILINE)
 
 
+@pytest.mark.exhaustive
 def test_the_check_fails_where_its_jobs_do(tmp_path):
     job = check_machine(tmp_path, HVD_GOSSIP_LAUNCHER="false")
     assert job.status == 1 and "\n0 passed" in job.out
@@ -185,6 +187,7 @@ def test_the_check_refuses_an_unknown_name(tmp_path):
     assert job.status == 2 and "no part or check is named maens." in job.err
 
 
+@pytest.mark.exhaustive
 def test_a_run_names_its_transport_and_goes_on_with_another(train, tmp_path):
     options = [*OPTIONS, "--epochs", "2", "--overlap", "true", "--run"]
     assert "; transport mpi\n" in train(2, *options, tmp_path / "mpi").check().out

@@ -25,6 +25,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", CASES, ids="; ".join)
 def test_any_order_of_starting_and_ending_works(run, case):
     job = run(2, SCRIPTS / "beside_horovod.py", *case).check()

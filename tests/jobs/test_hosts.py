@@ -50,6 +50,7 @@ def on_one_host(results: Callable[..., list]) -> list:
     return list(models)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("own_memory", [True, False])
 def test_two_hosts_give_the_models_of_one_bit_for_bit(results, on_one_host, own_memory):
     """Hosts that share a /dev/shm are containers on one machine, which the launcher takes for two."""
@@ -69,6 +70,7 @@ def bytes_between_hosts() -> int:
     return next(int(line.split()[1]) for line in lines if "port1:" in line)
 
 
+@pytest.mark.exhaustive
 def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path):
     """Replicas 0 and 2 of the exponential graph exchange twice as much as others: 4 messages of 6 are left."""
     sent = []
@@ -84,7 +86,7 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
     assert sent[1] < 0.75 * sent[0]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["auto", "dpsgd"])
 def test_without_compression_one_model_leaves_a_host_in_a_step_and_a_run_keeps_its_graph(train, tmp_path, algorithm):
     options = ("--algorithm", algorithm, "--epochs", "1", "--data.batch_size", "4", "--progress", "lines")
@@ -164,6 +166,7 @@ def test_one_rank_for_each_node_of_pbs_lands_on_each_node(tmp_path):
     assert sorted(shown.split()) == ["host1", "host2"]
 
 
+@pytest.mark.exhaustive
 def test_a_run_goes_on_without_a_host_that_has_died(python, tmp_path):
     run, hosts = tmp_path / "run", tmp_path / "hosts"
     hosts.write_text("host1 slots=2\nhost2 slots=2\n")

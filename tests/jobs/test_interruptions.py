@@ -59,7 +59,7 @@ def test_a_run_resumed_after_the_last_step_of_an_epoch_records_it_in_full(train,
     assert records(run) == records(tmp_path / "whole")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_path, algorithm, number):
@@ -114,6 +114,7 @@ def test_a_script_with_workers_saves_on_sigterm_to_launch_and_resumes_exactly(ru
     torch.testing.assert_close(torch.load(stopped / "final.pt"), torch.load(whole / "final.pt"), rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp_path):
     run = tmp_path / "run"
     train(
@@ -154,7 +155,7 @@ def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     assert_same_run(run, tmp_path / "whole")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_a_simulation_goes_on_within_an_epoch(simulate, tmp_path, algorithm):
     options = ["-n", "4", *OPTIONS[:-2], *SMALL, "--epochs", "2", "--algorithm", algorithm]
@@ -188,6 +189,7 @@ def test_batches_that_workers_have_taken_from_a_shared_order_survive_a_checkpoin
     assert len(state["replicas"]["losses"]["values"]) == 45
 
 
+@pytest.mark.exhaustive
 def test_impossible_intervals_are_refused(commands, tmp_path):
     texts = ["0", "x", "-3", "5h", "0min"]
     job = commands(2, *(["train", f"--checkpoint_every={text}", "--run", tmp_path / "run"] for text in texts))
@@ -236,6 +238,7 @@ def test_another_number_of_ranks_goes_on_from_the_mean(train, simulate, of_four_
     assert abs(simulated["train_loss"] - lines[2]["train_loss"]) < 1e-4
 
 
+@pytest.mark.exhaustive
 def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
     """With a learning rate of almost zero the model stays where it starts."""
     options = [
@@ -258,7 +261,7 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
     assert job.status == 2 and "Expected a folder written by hvd-gossip train" in job.err
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(6, shift=4)
 @pytest.mark.parametrize(
     ("algorithm", "length", "backend"),
     [

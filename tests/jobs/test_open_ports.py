@@ -18,6 +18,7 @@ def _defaults(monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("n", [0, 2])
 def test_ranks_open_no_port(run, n):
     assert f"exposed: 0 nccl: {'lo' if n else None}" in run(n, SCRIPT, "libraries").check().out
@@ -32,6 +33,7 @@ def test_nor_do_they_with_the_settings_of_horovodrun(run):
     assert "exposed: 0" in run(2, SCRIPT, OMPI_MCA_pml="ob1", OMPI_MCA_btl="^openib").check().out
 
 
+@pytest.mark.sampled(3, shift=2)
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [([], []), (["--min-np", "2"], []), pytest.param([], ["--on_failure", "continue"], marks=open_mpi)],

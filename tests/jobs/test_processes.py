@@ -9,6 +9,7 @@ import pytest
 from harness import SCRIPTS, finish, start
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("case", "status"),
     [
@@ -35,12 +36,14 @@ def test_all_ranks_run_handlers_and_finalizers_and_write_their_files(python, tmp
         assert (tmp_path / f"finalizer{rank}").exists() or "endless" in case
 
 
+@pytest.mark.sampled(4, shift=1)
 @pytest.mark.parametrize(("n", "starter"), [(2, "package"), (2, "mpi4py"), (2, "nobody"), (0, "package")])
 def test_children_of_a_rank_are_no_ranks_whoever_starts_mpi(run, python, tmp_path, n, starter):
     job = run(n, SCRIPTS / "children.py", tmp_path, starter, *python).check()
     assert job.err.count("Traceback") == job.err.count("RuntimeError: A child process") == 1, job.err
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_workers_know_their_rank_and_outlive_a_request_to_stop(run, method):
     job = run(2, SCRIPTS / "loader_workers.py", method).check()

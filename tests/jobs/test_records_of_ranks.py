@@ -68,6 +68,7 @@ def test_all_bytes_leave_a_host_with_one_rank(train, tmp_path, method):
     assert 0 < record["bytes_per_step"] / 2 < record["inter_node_bytes_per_step"] <= record["bytes_per_step"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("death", [[], ["--failures=1@1"]], ids=["in the merge", "in the last epoch"])
 def test_the_statistics_of_the_merged_model_include_the_shard_of_a_dead_rank(python, tmp_path, monkeypatch, death):
     monkeypatch.chdir(tmp_path)

@@ -17,6 +17,10 @@ needs_the_stored_text = pytest.mark.skipif(
 RENAMED = [SCRIPTS / "with_renamed_gossip.py"]
 
 
+def exhaustive(commit, *names):
+    return [pytest.param(commit, name, marks=pytest.mark.exhaustive) for name in names]
+
+
 def upgraded(options):
     """Return the options of a stored run after the changelog's upgrade step."""
     options = options.replace("adaptive_groups:bits=auto,delay=true", "gossip:delay=true --compression int4")
@@ -26,10 +30,9 @@ def upgraded(options):
 @pytest.mark.parametrize(
     ("release", "name"),
     [
-        ("0c97a42", "dpsgd"),
+        *exhaustive("0c97a42", "dpsgd"),
         ("0c97a42", "gradient_tracking"),
-        ("502d5da", "dpsgd"),
-        ("502d5da", "gradient_tracking"),
+        *exhaustive("502d5da", "dpsgd", "gradient_tracking"),
         ("502d5da", "adpsgd"),
         pytest.param("d3c5e6e", "characters", marks=needs_the_stored_text),
         ("d3c5e6e", "diloco"),
@@ -61,43 +64,28 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
 @pytest.mark.parametrize(
     ("commit", "name"),
     [
+        # Without --exhaustive, each release is represented by a different kind of run.
         ("2d6ca6c", "default"),
         ("095e0aa", "adamw_delayed"),
         ("9260c89", "int4"),
         ("675540c", "augmented"),
-        ("6e1bc32", "scaled_ada"),
         ("6e1bc32", "stale"),
-        ("6e1bc32", "default"),
-        ("6e1bc32", "adamw_delayed"),
-        ("a1960bc", "default"),
-        ("a1960bc", "fresh"),
         ("a1960bc", "corrected"),
-        ("5ac94a4", "default"),
-        ("5ac94a4", "clipped"),
-        ("5ac94a4", "scaled_ada"),
-        ("5ac94a4", "ada_adamw"),
         ("5ac94a4", "own_recipe"),
-        ("5ac94a4", "adamw_delayed"),
         ("c45bc30", "default"),
-        ("c45bc30", "adamw_delayed"),
         ("c45bc30", "ada_adamw"),
-        ("c45bc30", "skewed"),
-        pytest.param("c45bc30", "clipped", marks=pytest.mark.exhaustive),
-        pytest.param("c45bc30", "scaled_ada", marks=pytest.mark.exhaustive),
-        pytest.param("c45bc30", "own_recipe", marks=pytest.mark.exhaustive),
-        pytest.param("c45bc30", "mean", marks=pytest.mark.exhaustive),
-        pytest.param("c45bc30", "fresh", marks=pytest.mark.exhaustive),
-        pytest.param("c45bc30", "corrected", marks=pytest.mark.exhaustive),
-        pytest.param("5ac94a4", "mean", marks=pytest.mark.exhaustive),
-        pytest.param("5ac94a4", "fresh", marks=pytest.mark.exhaustive),
-        pytest.param("5ac94a4", "corrected", marks=pytest.mark.exhaustive),
-        pytest.param("675540c", "default", marks=pytest.mark.exhaustive),
-        pytest.param("675540c", "adamw_delayed", marks=pytest.mark.exhaustive),
-        pytest.param("675540c", "int4", marks=pytest.mark.exhaustive),
-        pytest.param("2d6ca6c", "adamw_delayed", marks=pytest.mark.exhaustive),
-        pytest.param("095e0aa", "default", marks=pytest.mark.exhaustive),
-        pytest.param("9260c89", "default", marks=pytest.mark.exhaustive),
-        pytest.param("9260c89", "adamw_delayed", marks=pytest.mark.exhaustive),
+        *exhaustive("2d6ca6c", "adamw_delayed"),
+        *exhaustive("095e0aa", "default"),
+        *exhaustive("9260c89", "default", "adamw_delayed"),
+        *exhaustive("675540c", "default", "adamw_delayed", "int4"),
+        *exhaustive("6e1bc32", "scaled_ada", "default", "adamw_delayed"),
+        *exhaustive("a1960bc", "default", "fresh"),
+        *exhaustive(
+            "5ac94a4", "default", "clipped", "scaled_ada", "ada_adamw", "adamw_delayed", "mean", "fresh", "corrected"
+        ),
+        *exhaustive(
+            "c45bc30", "adamw_delayed", "skewed", "clipped", "scaled_ada", "own_recipe", "mean", "fresh", "corrected"
+        ),
     ],
 )
 def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, tmp_path, monkeypatch, commit, name):
@@ -120,6 +108,7 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
         assert resumed[-1][entry] == pytest.approx(expected["resumed_last_record"][entry], abs=tolerance), entry
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", ["clipped", "scaled_ada", "ada_adamw", "adamw_delayed"])
 def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(train, tmp_path, monkeypatch, name):
     """Clipping and Adam now take allreduce's step sizes, so the steps after the checkpoint may differ."""
@@ -171,11 +160,12 @@ def check_stored_script(run, commit, tolerance, name="script"):
     return json.loads(job.out), expected
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("commit", "name"),
     [
-        *((commit, "few_bits") for commit in ("5ac94a4", "a1960bc", "675540c", "9260c89", "095e0aa")),
+        ("5ac94a4", "few_bits"),
+        # The MPI tests load these states too.
+        *(case for commit in ("a1960bc", "675540c", "9260c89", "095e0aa") for case in exhaustive(commit, "few_bits")),
         *((commit, "script") for commit in ("2d6ca6c", "095e0aa", "ac6d12b", "1c7ae52", "few_bits", "few_bits_3")),
     ],
 )

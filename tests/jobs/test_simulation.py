@@ -37,7 +37,7 @@ EVALUATED = {
 CLOSE = ("train_loss", "train_loss_replicas", "loss", "loss_replicas", "consensus_distance")
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.sampled(5, shift=4)
 @pytest.mark.parametrize(
     "options",
     [
@@ -81,7 +81,7 @@ def compare_records(record: dict, expected: dict) -> None:
         assert probe == pytest.approx(expected_probe, rel=5e-2, abs=1e-9)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "method",
     [
@@ -103,6 +103,7 @@ def test_the_example_methods_run_alike_and_resume_exactly(train, simulate, tmp_p
         compare_records(record, expected)
 
 
+@pytest.mark.exhaustive
 def test_a_simulation_is_resumed_bit_for_bit(simulate, tmp_path):
     run = tmp_path / "run"
     options = ["-n", 6, "--graph", "random_ring", "--epochs", 3, "--run", run]
@@ -113,6 +114,7 @@ def test_a_simulation_is_resumed_bit_for_bit(simulate, tmp_path):
     assert records(run) == uninterrupted
 
 
+@pytest.mark.exhaustive
 def test_epochs_that_are_not_evaluated_change_nothing(cli, train, simulate, tmp_path):
     """On ranks and simulated: the same records without what is evaluated; a resumed run may evaluate more often."""
     options = ["--graph", "ring", *SMALL, "--epochs", 3]
@@ -151,6 +153,7 @@ def wait_for_an_epoch(run: Path, process) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.exhaustive
 def test_ada_at_96_replicas_has_the_neighbors_of_its_formula(simulate, tmp_path):
     """`max(k0 - int(gamma e), 2)`, odd values rounded down; resumed before the last change it is the same run."""
     run = tmp_path / "run"
@@ -196,6 +199,7 @@ def experiment(python, tmp_path):
     return write
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize(
     ("number", "message"),
     [
@@ -246,6 +250,7 @@ def test_an_experiment_of_simulations_is_run_interrupted_and_compared(cli, exper
     assert table.status == 0 and table.out.count("ada:k0=4") == 3
 
 
+@pytest.mark.exhaustive
 def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_path):
     values = yaml.safe_load((ROOT / "hvd_gossip/dbench/papers/five_minutes.yaml").read_text())
     values |= {"folder": str(tmp_path / "runs"), "scales": [12, 24], "seeds": [1]}

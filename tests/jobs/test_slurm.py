@@ -165,6 +165,7 @@ def test_launch_starts_ranks_on_the_nodes_of_the_job(cluster):
     assert sorted(json.loads(line)[:4] for line in done.stdout.splitlines()) == [[0, 2, 0, 1], [1, 2, 0, 1]]
 
 
+@pytest.mark.exhaustive
 def test_tasks_of_an_array_train_in_folders_of_their_own(submit, finish, gossip_train, tmp_path):
     train = f"{' '.join([*gossip_train, *OPTIONS])} --seed $SLURM_ARRAY_TASK_ID --run {tmp_path}/$SLURM_ARRAY_TASK_ID"
     layout = ("--array=1-2", "--nodes=1", "--ntasks-per-node=1")
@@ -172,6 +173,7 @@ def test_tasks_of_an_array_train_in_folders_of_their_own(submit, finish, gossip_
     assert records(tmp_path / "1") != records(tmp_path / "2")
 
 
+@pytest.mark.exhaustive
 def test_a_second_job_is_refused_the_folder_of_the_first(cluster, submit, finish, gossip_train, tmp_path):
     run = tmp_path / "run"
     train = (*gossip_train, "--graph", "ring", "--epochs", "100000", "--run", str(run))
@@ -274,6 +276,7 @@ def check_own_script(cluster, submit, finish, tmp_path) -> Callable[..., None]:
     return call
 
 
+@pytest.mark.exhaustive
 def test_a_users_script_is_requeued_by_a_generated_job_script(check_own_script, python):
     check_own_script((), python)
 
@@ -303,6 +306,7 @@ def test_a_users_script_is_requeued_in_an_image_with_its_packages(image, cluster
     check_own_script(inside, ["python"], "einops")
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize(("sent", "received", "status"), [(signal.SIGINT, "INT", 130), (signal.SIGTERM, "USR1", 75)])
 def test_launch_lets_the_ranks_of_srun_save(cluster, tmp_path, sent, received, status):
     loop = f"trap 'echo saved; exit {status}' {received}; touch {tmp_path}/ready; while :; do sleep 0.1; done"
@@ -389,6 +393,7 @@ def test_an_experiment_of_the_paper_runs_in_a_larger_batch_job(submit, finish, t
 SHOW_GPUS = ("bash", "-c", 'echo "sees $CUDA_VISIBLE_DEVICES $SLURM_PMIX_FENCE $OMP_NUM_THREADS"')
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_the_gpu_line_of_a_template_shows_each_rank_all_gpus_of_its_node(submit, finish, tmp_path, launcher):
     text = (ROOT / LAUNCHERS / f"slurm_{launcher}.sh").read_text()
@@ -399,6 +404,7 @@ def test_the_gpu_line_of_a_template_shows_each_rank_all_gpus_of_its_node(submit,
     assert "with 2 core(s) per rank, the GPUs will wait" in job.out
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("layout", ["--gpus-per-node=2", "--gpus-per-task=1"])
 def test_launch_shows_each_rank_all_gpus_of_its_node(submit, finish, layout):
     command = f"env -u SLURM_PMIX_FENCE hvd-gossip launch -n 4 --gpus_per_rank 1 {shlex.join(SHOW_GPUS)}"
@@ -406,6 +412,7 @@ def test_launch_shows_each_rank_all_gpus_of_its_node(submit, finish, layout):
     assert re.findall(r"^sees \S+ \S+", job.out, re.MULTILINE) == ["sees 0,1 ring"] * 4
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("gpus", [[], ["--gpus-per-node=2"]], ids=str)
 def test_launch_fails_in_a_job_with_too_few_gpus(submit, finish, gpus):
     command = f"timeout 60 hvd-gossip launch --gpus_per_rank 1 {shlex.join(SHOW_GPUS)}"

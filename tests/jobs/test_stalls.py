@@ -56,7 +56,7 @@ def test_a_rank_that_ends_without_joining_ends_a_job_without_threads(run):
     assert "Rank 1 has exited, but rank 0 is waiting for rank 1 to join" in job.err
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7, shift=3)
 @pytest.mark.parametrize(
     ("n", "pair"),
     [
@@ -85,6 +85,7 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
     assert "still call optimizer.step()" in lines[0]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("call", ["functional", "work"])
 def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run, call):
     job = run(2, SCRIPTS / "skips_a_step.py", call)
@@ -93,6 +94,7 @@ def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run,
     assert "still call optimizer.step()" in job.err
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("step", [0, 2])
 def test_the_report_names_clipping_that_one_rank_does_alone(run, step):
     job = run(2, SCRIPTS / "clips_alone.py", step)
@@ -122,6 +124,7 @@ def test_ranks_that_come_late_or_end_early_are_no_failure(run, n):
     assert complaints(run(n, SCRIPTS / "late_ranks.py")) == []
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("first", ["all", "some"])
 def test_some_ranks_and_all_ranks_take_turns(run, first):
     assert complaints(run(4, SCRIPTS / "takes_turns.py", first)) == []
@@ -140,6 +143,7 @@ def test_a_deadlock_after_uneven_passes_names_their_counts_and_the_cure(run):
     assert "call optimizer.synchronize() on every rank first" in job.err
 
 
+@pytest.mark.sampled(4, shift=1)
 @pytest.mark.parametrize("thread", ["main", "autograd"])
 @pytest.mark.parametrize(("then", "report"), [("barrier", "Deadlock"), ("end", "Rank 1 has exited")])
 def test_a_backward_pass_on_one_rank_ends_in_a_report_that_names_no_sync(run, then, report, thread):

@@ -44,6 +44,7 @@ def test_a_rank_that_ignores_ctrl_c_ends_with_a_second_signal(tmp_path, second):
     rank.wait(LIMIT)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 75), (signal.SIGINT, 130)])
 def test_the_handler_of_a_script_gets_its_signal_under_launch(python, tmp_path, number, status):
     process = launch("-n", "1", *python, SCRIPTS / "own_signal_handler.py", tmp_path, number.name)

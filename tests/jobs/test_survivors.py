@@ -28,7 +28,7 @@ def survive(python: tuple[str, ...]) -> Callable[..., Job]:
     return lambda *arguments, **environment: finish(start(0, *MPIRUN, *python, *arguments, **environment))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(6, shift=3)
 @pytest.mark.parametrize(
     ("algorithm", "graph", "group_size", "shared"),
     [
@@ -61,6 +61,7 @@ ALGORITHMS["gathering"] = Gathering
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["relay_sgd", "gathering"])
 def test_survivors_go_on_with_single_messages(survive, tmp_path, algorithm):
     (extension := tmp_path / "own.py").write_text((METHODS / "relay_sgd.py").read_text() + GATHERING)
@@ -68,7 +69,7 @@ def test_survivors_go_on_with_single_messages(survive, tmp_path, algorithm):
     check_values(job, 1e-4)
 
 
-@pytest.mark.sampled(3, shift=1)
+@pytest.mark.sampled(5, shift=4)
 @pytest.mark.parametrize(
     ("graph", "group_size", "shared"),
     [("ring", "0", "1"), ("random_ring", "0", "0"), ("ring", "2", "1"), ("ring", "2", "0"), ("ring", "4", "1")],
@@ -139,7 +140,7 @@ PATHS = {
     "default": {"width": 10_000},
     "delay by one": {"algorithm": "delay_by_one"},
 }
-PATHS_IN_CI = ("delayed", "slices", "adpsgd", "default")
+PATHS_IN_CI = ("slices", "default")
 
 
 @pytest.mark.parametrize(
@@ -178,7 +179,7 @@ OTHER_GOSSIP_PATHS = {
 """The same points once more, with the other kind of average."""
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     "path", [*GOSSIP_PATHS, *(pytest.param(path, marks=pytest.mark.exhaustive) for path in OTHER_GOSSIP_PATHS)]
 )
@@ -205,7 +206,7 @@ def test_survivors_of_a_death_in_each_phase_on_a_lattice_reach_their_own_mean(py
     assert lines == ["scatter", "start_halo", "gather", *[pytest.approx([4, 4.5, 4.5], abs=1e-4)] * 4]
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.sampled(4, shift=1)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 @pytest.mark.parametrize("algorithm", ["gossip:delay=true", "auto"])
 def test_survivors_of_a_death_at_each_point_of_the_mean_are_equal(python, tmp_path, algorithm, compression):
@@ -277,7 +278,7 @@ def check_values(job: Job, tolerance: float) -> None:
         assert json.loads(line.split(maxsplit=2)[2]) == pytest.approx([2.0] * 3, abs=tolerance)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("algorithm", "blocks"),
     [
@@ -296,6 +297,7 @@ def test_averages_behind_the_passes_of_a_model_go_on(survive, algorithm, blocks)
     assert ("do not overlap" in job.err) == blocks
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_a_rank_dies_while_the_optimizer_is_built(survive, algorithm):
     job = survive(SCRIPTS / "dies_early.py", algorithm).check()
@@ -336,6 +338,7 @@ def test_the_readiness_to_go_on_cannot_be_asked_for_later(survive):
     assert "MPI_ABORT" not in job.err
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize(
     ("on_failure", "case", "status", "reason"),
     [
@@ -354,6 +357,7 @@ def test_a_job_that_has_to_end_takes_a_hanging_rank_with_it(survive, on_failure,
     assert "MPI_ABORT" not in job.err
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("when", ["before a barrier", "at the end", "in a handler"])
 def test_a_killed_rank_fails_a_job_that_cannot_continue_without_it(survive, when):
     """A fault-tolerant mpirun reports no error for such a rank."""
@@ -387,6 +391,7 @@ def test_an_operation_of_the_user_on_all_ranks_names_those_that_have_died(surviv
     assert job.err.count("MPI.COMM_WORLD still contains dead ranks: 2. ") == 3
 
 
+@pytest.mark.exhaustive
 def test_a_job_goes_on_without_the_rank_that_keeps_the_records(python, tmp_path):
     run = tmp_path / "run"
     options = ("--on_failure", "continue", "--graph", "ring", *SMALL, "--epochs", "6", "--data.batch_size", "4")
@@ -422,7 +427,7 @@ def test_ranks_without_a_common_clock_share_all_samples_also_without_the_rank_th
     assert len(steps) == 2 and sum(steps) == -(-1437 // 32)
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(9, shift=7)
 @pytest.mark.parametrize(
     ("algorithm", "options", "replicas"),
     [

@@ -39,6 +39,7 @@ def test_mistakes_are_told_once(commands, task, tmp_path):
     check_refusals(job, list(mistakes))
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("options", [[], ["--algorithm", "adpsgd", "--data.sharding", "dynamic"]])
 def test_a_single_last_sample_joins_the_batch_before_it_for_batch_norm(commands, task, tmp_path, options):
     """Of 40 samples, each of 2 ranks has 19 + 1, and both together have 39 + 1."""
@@ -49,6 +50,7 @@ def test_a_single_last_sample_joins_the_batch_before_it_for_batch_norm(commands,
     assert records(tmp_path / "ranks")[0]["step"] == records(tmp_path / "simulated")[0]["step"] == 1
 
 
+@pytest.mark.exhaustive
 def test_a_loss_with_weights_of_classes_is_that_of_the_simulator(commands, task, tmp_path):
     weighted = TASK.replace("recipe=", "loss=nn.CrossEntropyLoss(Tensor([1, 9])), recipe=")
     task[1].write_text(weighted.replace("import nn", "import Tensor, nn"))
@@ -57,6 +59,7 @@ def test_a_loss_with_weights_of_classes_is_that_of_the_simulator(commands, task,
     assert records(tmp_path / "ranks")[0]["loss"] == pytest.approx(records(tmp_path / "simulated")[0]["loss"], 1e-5)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize(("n", "workers"), [(1, 0), (2, 1)])
 def test_a_truncated_training_image_is_named_in_one_line(train, tmp_path, n, workers):
     options = ["--task", TINY, "--data.folder", write_photographs(tmp_path), "--data.workers", workers]
@@ -113,8 +116,8 @@ def test_workers_start_under_a_long_temporary_folder(pictures, tmp_path):
     assert records(tmp_path / "run")[0]["accuracy"] == 1
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize("name", ["bert", "packed", "two inputs"])
-@pytest.mark.sampled(3)
 def test_structured_batches_pass_through_workers_and_balanced_shards(commands, tmp_path, name):
     if name == "bert":
         pytest.importorskip("transformers")
@@ -164,6 +167,7 @@ def task(folder):
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("shift", "workers", "message"),
     [

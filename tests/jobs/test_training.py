@@ -45,6 +45,7 @@ def test_mistakes_are_reported_once_and_every_rank_ends_with_status_2(commands, 
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.exhaustive
 def test_a_graph_that_follows_from_what_is_measured(train, tmp_path):
     """The next graph is the one decided on; the norms give what was measured; a resumed run equals the first."""
     run = tmp_path / "run"
@@ -86,6 +87,7 @@ OPTIONS = ["--graph", "ring", "--algorithm", "dpsgd:order=awc", "--epochs", "10"
 OPTIONS += ["--data.fraction", "0.4", "--evaluate_every", "3"]
 
 
+@pytest.mark.exhaustive
 def test_interrupted_and_resumed_it_equals_the_uninterrupted_run_bit_for_bit(train, start_cli, tmp_path):
     uninterrupted, interrupted = tmp_path / "uninterrupted", tmp_path / "interrupted"
     train(2, *OPTIONS, "--run", uninterrupted).check()
@@ -162,6 +164,7 @@ def test_ranks_with_different_and_with_no_data_end_every_epoch(train, tmp_path):
     assert len(last["train_loss_replicas"]) == 4
 
 
+@pytest.mark.exhaustive
 def test_data_loader_workers_run_under_mpirun(train, tmp_path):
     runs = [tmp_path / name for name in ("without", "with")]
     for run, workers in zip(runs, (0, 2), strict=True):
@@ -182,6 +185,7 @@ def test_without_horovod_gossip_works_and_the_baseline_says_what_to_do(run, tmp_
     run(2, *command, *centralized, "--allreduce_backend", "mpi").check()
 
 
+@pytest.mark.exhaustive
 def test_the_yaml_file_and_the_flags(train, tmp_path):
     file = tmp_path / "config.yaml"
     file.write_text("graph: ring\nepochs: 5\ndata:\n  batch_size: 16\nlr:\n  scaling: sqrt\n")
@@ -222,6 +226,7 @@ def test_help_and_reports_are_printed_once(cli, train, tmp_path):
     assert job.err.count("there is no folder") == 1
 
 
+@pytest.mark.exhaustive
 def test_replicas_train_on_graphs_that_change(commands, tmp_path):
     graphs = ["base_k:k=2", "random_ring", "ada:k0=3,gamma=1", "matcha:base=complete", "alternating"]
     graphs.append("periodic:period=3")
@@ -239,6 +244,7 @@ def test_a_warning_that_a_graph_moves_the_mean_is_printed_once(train, tmp_path):
     assert "replica 0 has weight 0.4 and" in job.text
 
 
+@pytest.mark.exhaustive
 def test_a_run_is_not_resumed_with_other_edges_in_its_file(train, tmp_path):
     edges, run = tmp_path / "own.edges", tmp_path / "run"
     edges.write_text("0 1 0.5")
@@ -252,6 +258,7 @@ def test_a_run_is_not_resumed_with_other_edges_in_its_file(train, tmp_path):
     train(2, *options, *SMALL, "--epochs", "1").check()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("other", ["0 1 0.25\n1 2 0.25", "0 1 0.5\n0 2 0.25"], ids=["weights", "edges"])
 def test_ranks_that_read_different_files_get_one_message(run, tmp_path, other):
     """As where each node has a file of its own under one name."""
@@ -266,6 +273,7 @@ def test_ranks_that_read_different_files_get_one_message(run, tmp_path, other):
     assert "Traceback" not in job.err
 
 
+@pytest.mark.exhaustive
 def test_a_final_merge_saves_one_model_and_reports_both_metrics(train, tmp_path):
     """Without gossip the replicas stay apart; a finished run may be merged later, and its checkpoints stay."""
     run, again = tmp_path / "run", tmp_path / "again"
@@ -289,6 +297,7 @@ def test_a_final_merge_saves_one_model_and_reports_both_metrics(train, tmp_path)
     assert records(again) == records(run)
 
 
+@pytest.mark.exhaustive
 def test_probes_are_recorded_and_change_no_result(train, tmp_path):
     """Under allreduce there is no noise; under gossip of skewed data there is some."""
     results = {}
@@ -308,6 +317,7 @@ def test_probes_are_recorded_and_change_no_result(train, tmp_path):
     assert all(record["noise"] == 0 for record in results["allreduce", 5])
 
 
+@pytest.mark.exhaustive
 def test_ranks_evaluate_their_mean_alone_and_keep_no_checkpoint(train, tmp_path):
     options = ["--task", "digits", "--graph", "ring", "--epochs", "2", "--data.fraction", "0.5", "--progress", "lines"]
     train(2, *options, "--run", tmp_path / "all").check()

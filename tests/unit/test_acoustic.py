@@ -76,6 +76,7 @@ def test_a_longer_window_raises_the_ceiling_and_the_best_classifier_reaches_it()
     assert abs(accuracy.mean() - ceilings[-1]) < 4 * accuracy.std() / len(accuracy) ** 0.5
 
 
+@pytest.mark.exhaustive
 def test_a_trained_classifier_comes_near_the_ceiling_and_not_above() -> None:
     """A network that sees the whole window at once, on other speech of the same model."""
     torch.manual_seed(0)

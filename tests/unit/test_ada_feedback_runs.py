@@ -13,7 +13,9 @@ DOUBLING = "ada_feedback:target=1e-12"
 
 
 def simulate(run, n, epochs, options="", graph=DOUBLING):
-    main(f"simulate -n {n} --task digits --graph {graph} --epochs {epochs} --run {run} {options}".split())
+    # Only graphs and rates matter here, and the evaluation of each replica would take most of the time.
+    task = "--task digits --model mlp --evaluate averaged"
+    main(f"simulate -n {n} {task} --graph {graph} --epochs {epochs} --run {run} {options}".split())
     return log.read(run / "metrics.jsonl")
 
 

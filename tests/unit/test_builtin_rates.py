@@ -34,6 +34,7 @@ WARMUP = 10
 load = cache(tasks.load)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "model"),
     [

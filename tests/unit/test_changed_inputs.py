@@ -113,6 +113,7 @@ def test_moved_data_and_other_replicas_are_no_change(capsys):
     assert notes("run", "run-part2") == []
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("options", "folder"), [("", "run"), ("-n 3", "run-part2")])
 def test_an_unfinished_run_goes_on_and_its_records_say_so(options, folder):
     simulate("--elastic true")
@@ -163,6 +164,7 @@ def test_a_report_keeps_runs_on_other_data_apart():
     assert any("trained on different data" in note for note in report.missing)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("words", [[], ["--dry_run"]])
 @pytest.mark.parametrize("changed", ["own.py", "the training data"])
 def test_a_finished_experiment_is_refused(capsys, words, changed):

@@ -69,6 +69,7 @@ def trained_on(graph, spec):
     return torch.cat([buffer.flatten() for buffer in sim.buffers])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("spec", ENTRIES)
 def test_a_graph_gives_a_warning_exactly_if_it_has_no_effect(spec):
     has_no_effect = torch.equal(trained_on("ring:weights=lazy", spec), trained_on("complete", spec))

@@ -4,7 +4,7 @@ import io
 
 import pytest
 import torch
-from hypothesis import given, strategies as st
+from hypothesis import given, settings, strategies as st
 from model_zoo import LAYERS, WIDTH
 from plain_training import check_model, recalibrated, stopped_in_second_epoch, train_plainly, zoo_config
 from torch import nn
@@ -18,6 +18,7 @@ BATCHED = {"linear", "norm", "frozen", "FrozenNorm", "SharedNorm", "TrainingOnly
 
 
 @pytest.mark.slow
+@settings.get_profile("costly")
 @given(st.lists(st.sampled_from(sorted(LAYERS)), min_size=1, max_size=4), st.sampled_from([3, 4]))
 def test_composed_layers_train_as_in_plain_pytorch(tmp_path_factory, layers, n):
     # The statistics behind this layer depend on its attributes, which the reference does not carry over.
@@ -40,6 +41,7 @@ def sgd(parameters):
     return torch.optim.SGD(parameters, lr=0.1, momentum=0.9)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", sorted(LAYERS.keys() - {"dropout", "LayerDrop"}))
 def test_the_simulator_keeps_the_state_of_each_replica(name):
     """The simulator finds by itself whether it may use vmap. Probes and a checkpoint change nothing."""

@@ -132,6 +132,7 @@ def test_low_rank_of_very_large_numbers_is_finite() -> None:
         torch.testing.assert_close(round_trip(compressor("low_rank"), x, seed), x, rtol=1e-4, atol=0)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("factor", [0.0, 0.5])
 def test_low_rank_of_zeros_and_subnormal_numbers_is_finite(factor: float, dtype: torch.dtype) -> None:

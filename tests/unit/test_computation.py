@@ -30,7 +30,7 @@ def simulate(tmp_path, monkeypatch):
     return losses
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(25)
 @pytest.mark.parametrize("optimizer", ["--optimizer.momentum=0", "--optimizer.name=adamw"])
 @pytest.mark.parametrize("entry", [entry for entry in ENTRIES if "random_k" not in entry])
 def test_the_memory_format_changes_no_algorithm(simulate, entry, optimizer):
@@ -48,6 +48,7 @@ def test_bfloat16_rounds_but_trains_the_same_model(simulate):
     assert found != pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_a_run_starts_from_a_simulation_in_another_memory_format(simulate):
     results = []
     for old in ("true", "false"):

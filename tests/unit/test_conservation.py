@@ -78,6 +78,7 @@ NO_GRADIENT = [
 ]
 
 
+@pytest.mark.sampled(4, shift=1)
 @pytest.mark.parametrize("entry", [*NO_GRADIENT, "push_sum", "push_sum:stale=true", "push_diging"])
 def test_without_a_rate_the_mean_stays(entry: str) -> None:
     graph = {"allreduce": "complete", "d2": "ring:weights=lazy"}.get(entry, "ring")
@@ -160,7 +161,7 @@ def test_chocos_error_feedback_keeps_what_was_not_sent(compressor: str) -> None:
         assert (left.norm(dim=1) <= news.norm(dim=1) * (1 + 1e-12)).all(), "the compressor is a contraction"
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("compressor", COMPRESSORS[:3])
 def test_choco_without_a_rate_agrees_on_the_mean(compressor: str) -> None:
     """Error feedback sends everything in the end: replicas agree exactly, though each message leaves most out."""

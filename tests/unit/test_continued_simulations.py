@@ -79,6 +79,7 @@ def test_states_find_their_parameters_in_other_groups(kind):
     new.run()
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("kind", "arguments", "is_kept"),
     [

@@ -47,6 +47,7 @@ def train_and_resume(device, entry, kind):
     return second.buffers[0].cpu()
 
 
+@pytest.mark.sampled(7, shift=2)
 @pytest.mark.parametrize(
     ("entry", "kind"), [*((entry, torch.optim.SGD) for entry in SYNCHRONOUS), ("auto", torch.optim.AdamW)]
 )
@@ -54,7 +55,7 @@ def test_every_synchronous_algorithm_trains_and_resumes_as_on_cpus(entry, kind):
     torch.testing.assert_close(train_and_resume("cuda:1", entry, kind), train_and_resume("cpu", entry, kind))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("entry", ["auto", "push_sum", "adpsgd", "a2cid2"])
 def test_the_command_gives_the_records_of_cpus(tmp_path, entry):
     def losses(device):

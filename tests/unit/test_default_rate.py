@@ -37,6 +37,7 @@ def by_covariance(schedule, period):
     return 1 / np.mean(variances[600:])
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize("period", [1, 4])
 @pytest.mark.parametrize("spec", ["ring", "exponential", "star", "base_k:k=1", "random_ring", "periodic:period=5"])
 def test_the_effective_neighbors_are_those_of_the_definition(spec, period):
@@ -139,6 +140,7 @@ def test_a_run_prints_its_peak_rate_and_why(tmp_path, capsys, options, peak, rea
     assert json.loads((tmp_path / "run/about.json").read_text())["peak_lr"] == pytest.approx(peak)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

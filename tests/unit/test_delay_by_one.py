@@ -33,6 +33,7 @@ def test_it_equals_adapt_with_combine_on_the_complete_graph():
     torch.testing.assert_close(trained("adamw", "delay_by_one:gain=false"), expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("algorithm", "limit"), [("delay_by_one", 1.9), ("delayed:average=global", 0.1)])
 def test_the_largest_stable_learning_rate_with_momentum(algorithm, limit):
     task = Quadratics(N, d=1)

@@ -81,6 +81,7 @@ def random_directed(n: int, seed: int) -> np.ndarray:
     return weights / weights.sum(axis=1, keepdims=True)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("spec", "n"), STATIC_GRAPHS)
 @pytest.mark.usefixtures("sparse")
 def test_sparse_eigenvalues_are_the_dense_ones(spec: str, n: int) -> None:

@@ -71,6 +71,7 @@ def drain(events):
             events.exchanges.occur(event)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("machine", [SLOW, Machine(1, FREE, FREE), Machine(8, FREE, FREE), Machine(3)])
 @pytest.mark.parametrize("algorithm", ["adpsgd", "adpsgd:weight=0.3,rate=2,partner=free", "adpsgd:staleness=1"])
 @pytest.mark.parametrize("compression", [None, torch.bfloat16], ids=str)
@@ -107,6 +108,7 @@ def test_compression_lets_a_busy_link_carry_more_exchanges():
     assert rounded.neighbors > 3.5 * exact.neighbors
 
 
+@pytest.mark.exhaustive
 def test_the_momentum_keeps_the_mean_of_both_copies_and_mixes_faster():
     """2 x + z, summed over replicas, is kept; on a ring of 32 the replicas agree sooner, with as many exchanges."""
     distances = {}
@@ -330,6 +332,7 @@ def train_epoch(replicas, epoch, steps=None):
         replicas.step()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("algorithm", "data"),
     [

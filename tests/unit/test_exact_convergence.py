@@ -144,6 +144,7 @@ def steps_for(method: Affine) -> int:
     return math.ceil(math.log(1e-14) / math.log(float(method.spectrum()[0])))
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("entry", "graph"), EXACT)
 def test_exact_methods_reach_the_optimum(entry: str, graph: str) -> None:
     found = errors(entry, graph, TASK.optimum, steps_for(dense(entry, graph)))
@@ -151,6 +152,7 @@ def test_exact_methods_reach_the_optimum(entry: str, graph: str) -> None:
     assert found[-1] < 1e-10
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("entry", "graph"), [case for case in CASES if case[0] in BIASED])
 def test_dpsgd_stays_where_a_linear_solve_says(entry: str, graph: str) -> None:
     method = dense(entry, graph)
@@ -173,7 +175,7 @@ def test_the_bias_of_dpsgd_falls_with_the_rate(order: str) -> None:
     assert 8 < biases[0] / biases[1] < 12
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("entry", "graph"), CASES)
 def test_the_error_falls_at_the_spectral_radius_of_the_iteration(entry: str, graph: str) -> None:
     method = dense(entry, graph)
@@ -201,10 +203,12 @@ def test_push_diging_converges_on_a_graph_that_changes() -> None:
     assert found[-1] < 1e-10
 
 
+@pytest.mark.exhaustive
 def test_gradient_tracking_converges_on_a_graph_that_changes() -> None:
     assert errors("gradient_tracking", "random_ring", TASK.optimum, 900)[-1] < 1e-10
 
 
+@pytest.mark.exhaustive
 def test_momentum_multiplies_the_bias_of_dpsgd_and_not_that_of_decentlam() -> None:
     """Both rest where `x = W (x - e g(x))`: e = lr/(1 - b) with momentum b in D-PSGD, e = lr in DecentLaM."""
     w = TASK.dense(torch.from_numpy(schedule("ring", N)(0).matrix().toarray()))

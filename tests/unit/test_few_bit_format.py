@@ -56,6 +56,7 @@ def take_means(dtype, length=1100):
     return results
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["operators", "c without AVX-512", "triton"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_all_kernels_give_the_bits_of_those_in_c(name, dtype, monkeypatch):
@@ -101,6 +102,7 @@ def test_squares_beside_large_ones_are_right_on_average(neighbors, every):
         assert found[:, band].mean() / values[:, band].square().mean() == pytest.approx(1, abs=tolerance)
 
 
+@pytest.mark.sampled(3, shift=2)
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(("rows", "has_mean"), [(1, False), (1, True), (3, False), (2, True)])
@@ -122,6 +124,7 @@ def test_squares_are_replaced_in_many_tensors_at_once(name, dtype, rows, has_mea
     torch.testing.assert_close(moments, expected)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("rows", [1, 2])
 def test_squares_of_many_tensors_are_packed_in_any_pieces(name, rows, monkeypatch):

@@ -73,6 +73,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("form", FORMS)
 def test_one_changed_sample_is_noticed_in_every_form_of_batch(form):
     changed = X.clone()
@@ -120,6 +121,7 @@ NOISES = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", NOISES)
 def test_augmentation_is_seeded(kind):
     first, second = (NOISES[kind](seed) for seed in (1, 2))

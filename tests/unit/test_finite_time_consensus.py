@@ -54,6 +54,7 @@ def smooth(n: int, k: int) -> bool:
     return max(prime_factors(n), default=1) <= k + 1
 
 
+@pytest.mark.sampled(3)
 @for_each_base_graph
 @for_each_degree
 def test_a_period_averages_exactly(factory: Any, k: int) -> None:

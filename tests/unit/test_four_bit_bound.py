@@ -52,6 +52,7 @@ def check_rounding(values, packed, new_errors, sizes):
     return sent
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("history", HISTORIES)
 @pytest.mark.parametrize("spread", [1, DOUBLING, MAX_SIZE, 10 * MAX_SIZE])
 def test_the_bound_holds_for_any_sizes_and_errors(history, spread):
@@ -100,6 +101,7 @@ def test_the_largest_floats_stay_finite():
     assert largest(four_bits.unpack(packed, sizes) - values) <= BOUND * largest(values)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_distance_from_the_exact_mean_does_not_grow_in_20000_steps():
     torch.manual_seed(0)

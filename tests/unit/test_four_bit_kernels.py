@@ -73,7 +73,7 @@ def take_means(seed, length, dtype):
     return results
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("name", ["triton", "operators"])
 @pytest.mark.parametrize(
     ("seed", "length", "dtype"), [(0, 64 * 19, DTYPES[0]), *((i + 1, 1100, d) for i, d in enumerate(DTYPES))], ids=str
@@ -249,6 +249,7 @@ def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path, target, 
         assert bool(divisions) == (name in (*ROUNDING_KERNELS, "windows_kernel")), name
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.complex64])
 def test_a_fingerprint_notices_any_changed_value(dtype, name, monkeypatch):
@@ -294,6 +295,7 @@ def test_the_checksum_of_a_sparse_tensor_needs_no_dense_copy():
     assert len({first, moved, scaled}) == 3
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("compiler", ["package", "script"])
 def test_a_stop_request_arrives_after_triton_has_compiled_a_kernel(tmp_path, compiler):
     pytest.importorskip("triton", reason="Triton is not installed")

@@ -64,6 +64,7 @@ def through_file(state):
     return torch.load(file, weights_only=True)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", NORMALIZING)
 @pytest.mark.usefixtures("own_squares")
 def test_equal_gradients_give_the_steps_of_the_plain_optimizer(name):
@@ -80,7 +81,7 @@ def test_equal_gradients_give_the_steps_of_the_plain_optimizer(name):
     torch.testing.assert_close(replicas(sim), flat(model).expand(4, -1))
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(10, shift=1)
 @pytest.mark.parametrize("name", NORMALIZING)
 def test_the_mean_model_moves_as_far_as_that_of_allreduce(name):
     def distance(method):
@@ -118,7 +119,7 @@ def test_an_epsilon_above_the_gradients_makes_adam_linear_and_the_gain_one():
     assert sim.feedback.gain < 1.01
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("method", [GOSSIP_ON_GRAPH, "local_sgd:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 17, 261])
 def test_a_resumed_simulation_is_equal_bit_for_bit(method, stop):
@@ -194,6 +195,7 @@ def test_simulated_adpsgd_has_the_gain_and_resumes_with_it():
     assert torch.equal(replicas(whole.sim), replicas(resumed.sim))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("scale", [1e-3, 1, 1e3])
 def test_the_model_is_that_of_allreduce_at_any_scale_of_the_loss(scale):
     def final_loss(method):

@@ -55,6 +55,7 @@ def through_file(state):
     return torch.load(file, weights_only=True)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("clip", [None, 0.3])
 def test_the_simulator_follows_the_equations(name, clip, monkeypatch):
@@ -186,7 +187,7 @@ def test_after_anything_irregular_steps_block_and_runs_are_short_again():
     assert (delays.allows_late_step, delays.max_run) == (True, 1)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(6, shift=3)
 @pytest.mark.parametrize("noise", [1e-3, 0.1])
 @pytest.mark.parametrize("sharpness", [0.5, 1.5, 3.0])
 def test_late_steps_stay_stable_at_learning_rates_that_only_allreduce_would_bear(sharpness, noise):
@@ -209,6 +210,7 @@ def test_late_steps_stay_stable_at_learning_rates_that_only_allreduce_would_bear
     assert worst < 3 * exact_worst + 3
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("scale", [1e-3, 1, 1e3])
 def test_the_model_is_that_of_allreduce_at_any_scale_of_the_loss(scale):
     def final_loss(method):

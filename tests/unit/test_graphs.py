@@ -196,6 +196,7 @@ def undirected(topology: Topology) -> nx.Graph:
     return nx.Graph(topology.to_networkx().edges())
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("name", "degree"), [("ring", 2), ("exponential", 17), ("complete", 99_999)])
 def test_a_row_of_many_replicas_needs_no_matrix(name: str, degree: int) -> None:
     n, rank = 100_000, 77_777

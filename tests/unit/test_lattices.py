@@ -127,6 +127,7 @@ def product(topology, values):
     return torch.from_numpy(topology.matrix().toarray()).to(wide) @ values.to(wide)
 
 
+@pytest.mark.sampled(6, shift=5)
 @pytest.mark.parametrize("seed", range(60))
 def test_the_sliced_average_equals_the_dense_product(seed):
     rng = np.random.default_rng(seed)
@@ -143,6 +144,7 @@ def test_the_sliced_average_equals_the_dense_product(seed):
     assert sum(sum(backend.sent.values()) for backend in backends) == counted.sum()
 
 
+@pytest.mark.sampled(5)
 @needs_compiler
 @pytest.mark.parametrize("seed", range(12))
 def test_the_bits_depend_neither_on_nodes_nor_on_pieces_and_are_those_of_the_simulator(seed):
@@ -266,6 +268,7 @@ def windows(name, monkeypatch, topology, terms, dtype):
         return torch.cat([block.compute(terms[block.sources], dtype) for block in blocks])
 
 
+@pytest.mark.sampled(10, shift=6)
 @needs_compiler
 @pytest.mark.parametrize("seed", range(10))
 def test_triton_gives_the_bits_of_the_cpu(seed, monkeypatch):

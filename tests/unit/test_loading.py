@@ -67,6 +67,7 @@ def before_each_call(monkeypatch, owner, name, action):
     monkeypatch.setattr(owner, name, wrapper)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["photographs", "uneven shards and a death", "random transforms"])
 def test_workers_read_every_batch_and_change_no_result(kind, monkeypatch):
@@ -168,6 +169,7 @@ def test_workers_fit_the_cores_and_the_shared_memory(monkeypatch):
         assert [loading.fit_workers(12, spare, 6) for spare in (-1, 6, 40)] == expected
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("n", "each"), [(2, 300), (6, 128)])
 def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, capsys, n, each):
     options = [f"--data.folder={write_cifar('.', test=600)}", f"-n={n}", "--epochs=1", "--merge=false"]
@@ -188,6 +190,7 @@ def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, c
     assert f"evaluated on {each} test samples" in capsys.readouterr().err
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["gossip:delay=true", "adpsgd"])
 def test_a_signal_ends_an_evaluation_which_the_resumed_run_repeats(monkeypatch, algorithm):
     options = [f"--data.folder={write_cifar('.', test=300)}", "--data.batch_size=8", f"--algorithm={algorithm}"]

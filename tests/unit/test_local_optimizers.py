@@ -101,7 +101,7 @@ def test_a_simulation_gives_muon_the_hidden_layers(tmp_path):
         assert any(len(shape) == 4 for shape in shapes) and all(shape[0] != 10 for shape in shapes)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(kinds().keys() & {"muon", "adafactor", "rmsprop"}))
 def test_a_run_learns_and_another_begins_with_its_state(name, tmp_path):

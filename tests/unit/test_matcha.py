@@ -100,7 +100,7 @@ def test_probabilities_use_the_whole_budget(base: str, n: int, budget: float) ->
     assert step_size > 0
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("base", "n"), [("ring", 5), ("ring", 7), ("binary_tree", 7), ("binary_tree", 15), ("star", 4)]
 )

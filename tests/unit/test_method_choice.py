@@ -94,6 +94,7 @@ def test_gossip_on_a_graph_corrects_the_momentum_if_there_is_one(momentum):
     assert torch.equal(gossip.buffers[0], named.buffers[0])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options", [{"graph": dense_ada(100)}, {"algorithm": "gossip"}, {"algorithm": FEW_BITS}], ids=str
 )
@@ -103,6 +104,7 @@ def test_clipped_sgd_ends_within_two_percent_of_allreduce(options):
     assert loss_of(train(64, sgd, 100, clip_norm=0.1, **options)) < 1.02 * expected
 
 
+@pytest.mark.sampled(4, shift=3)
 @pytest.mark.parametrize("options", [{"graph": dense_ada(80)}, {"algorithm": FEW_BITS}], ids=str)
 @pytest.mark.parametrize("clip_norm", [None, 0.3])
 def test_adamw_ends_within_two_percent_of_allreduce(options, clip_norm):
@@ -133,6 +135,7 @@ def regression_loss(knows_loss=True, **options):
     return nn.functional.mse_loss(sim.stack.averaged()(inputs[steps:]), targets[steps:]).item()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("knows_loss", [True, False])
 @pytest.mark.parametrize("graph", ["random_ring", "ring"])
 def test_the_gain_does_not_ruin_a_regression_on_a_sparse_graph(graph, knows_loss):
@@ -206,6 +209,7 @@ def simulate(folder, *options):
     return yaml.safe_load((folder / "config.yaml").read_text())["algorithm"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("options", "stored", "line"),
     [
@@ -222,6 +226,7 @@ def test_a_run_prints_the_typed_name_and_stores_the_explicit_one(tmp_path, capsy
     assert capsys.readouterr().out.count(line) == 1
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("graph", [[], ["--graph=ring"]], ids=str)
 @pytest.mark.parametrize("stored", ["dpsgd", ON_GRAPH])
 def test_a_folder_of_dpsgd_keeps_its_algorithm_and_refuses_gossip(tmp_path, capsys, graph, stored):

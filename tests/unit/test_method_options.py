@@ -33,6 +33,7 @@ def results(run):
     return [[record.get(name) for name in names] for record in log.read(Path(run, "metrics.jsonl"))]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("first", "second", "name"),
     [
@@ -61,6 +62,7 @@ def test_an_elastic_run_of_dpsgd_keeps_its_algorithm_unless_another_is_named(alg
     assert run_folder.choose_part(config, 2).algorithm == expected
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize(
     "options",
     [{"clock.parameters": 1e6}, {"failures": "1@1"}, {"failures": "1@1", "on_failure": "replace"}],

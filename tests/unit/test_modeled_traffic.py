@@ -36,6 +36,7 @@ def finished_run(simulated: bool = True, times: tuple[float, ...] = (), **option
     return Run(Path("run"), nested(dataclasses.replace(config, **options)), info, records)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options",
     [

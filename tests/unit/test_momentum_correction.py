@@ -126,6 +126,7 @@ def stability_cases():
             yield pytest.param(graph, n, marks=pytest.mark.exhaustive)
 
 
+@pytest.mark.sampled(20)
 @pytest.mark.parametrize(("graph", "n"), [*stability_cases(), ("ada:k0=14,over=5", 64), ("ring:weights=fastest", 16)])
 def test_replicas_come_together_on_every_graph(graph, n):
     check_stability(CORRECTED, graph, n)
@@ -209,6 +210,7 @@ def test_a_graph_that_allows_no_correction_gives_a_warning():
         algorithm(CORRECTED).prepare(schedule("ring:directed=true", 64))
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("graph", "momentum", "diverges"),
     [

@@ -48,6 +48,7 @@ def samples_read(monkeypatch):
     return batches
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     "kinds",
     [
@@ -70,6 +71,7 @@ def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(tmp_path, kinds):
     check_run(kinds, 2, tmp_path)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     "kinds", ["adamw,sequential,ignored", "sgd,plateau,all", "joined,linear,all", "modes,linear,answers"]
 )
@@ -178,6 +180,7 @@ def test_steps_without_labels_are_no_divergence(tmp_path, algorithm):
     assert all(0.5 < record["train_loss"] < 5 for record in log.read(tmp_path / "metrics.jsonl"))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("kinds", "builtin"), [(PLAIN, "adamw"), ("declared,linear,all", "sgd")])
 def test_dbench_models_the_traffic_of_the_tasks_optimizer(tmp_path, kinds, builtin):
     own = config_of(kinds, 4, tmp_path / "own", **RING)

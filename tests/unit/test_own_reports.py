@@ -26,6 +26,7 @@ def write_groups(folder, results, **options):
     return folder
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_a_label_stays_text_in_all_files(tmp_path):
     folder = write_experiment(tmp_path / "runs", implementations={"ring": {}, "mine": {"label": LABEL}})
     for name in ("ring", "mine"):

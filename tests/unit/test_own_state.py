@@ -41,6 +41,7 @@ def continued(folder, optimizer, **options):
     return weights(run.simulate(config_of(kinds, 2, folder / "new", epochs=1, **RING, **options)))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("optimizer", ["nested", "listed", "delegating"])
 def test_any_format_gives_the_model_of_the_standard_one(tmp_path, optimizer):
     expected = continued(tmp_path / "standard", "standard")

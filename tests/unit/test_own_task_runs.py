@@ -105,6 +105,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_batch_trains_the_same_model(form):
     code, arguments, forward = FORMS[form]
@@ -203,6 +204,7 @@ data = Noisy()
 NOISES = ["np.random.randn()", "random.random()", "torch.randn(2)"]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("noise", NOISES)
 @pytest.mark.parametrize("place", ["dataset", "augment", "forward"])
 def test_random_numbers_follow_the_replica_and_the_seed_and_resume_exactly(noise, place):

@@ -61,6 +61,7 @@ def accepted_formulas():
     return [f"${text}$" for text in candidates + commands + signs + FORMULAS if len(formulas.split(f"${text}$")) == 3]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_matplotlib_draws_every_accepted_formula():
     parser = MathTextParser("path")

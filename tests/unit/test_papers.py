@@ -30,6 +30,7 @@ def dry_run(path, capsys):
     return [line.split() for line in capsys.readouterr().out.splitlines() if not line.startswith("#")]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", sorted(papers.FILES.keys() - {"five_minutes"}))
 def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -39,6 +40,7 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("path", sorted(PAPERS.glob("*.yaml")), ids=lambda path: path.stem)
 def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
@@ -52,6 +54,7 @@ def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch
     assert set(listed) == {records.parent for records in folder.glob("*/metrics.jsonl")}
 
 
+@pytest.mark.exhaustive
 def test_the_study_of_batches_is_tuned_and_its_table_is_in_the_manual():
     publish = runpy.run_path(str(PAPERS / "publish.py"))
     reports = publish["load"]()

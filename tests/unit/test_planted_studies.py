@@ -38,6 +38,7 @@ def covers(estimate, true):
     return not abs(estimate.value - true) > estimate.half_width
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("seeds", "options"),
     [
@@ -57,6 +58,7 @@ def test_all_intervals_of_a_report_cover_the_truth_together(seeds, options):
     assert np.mean(alarms) <= 0.05 + error_of(0.05)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("seeds", "factor", "coverage"), [(3, 3, 0.94), (3, 20, 0.94), (5, 20, 0.95), (2, 20, 0.9)])
 def test_an_unstable_method_has_a_wide_interval_and_leaves_the_others_narrow(seeds, factor, coverage):
     """The coverages are those that the manual states."""

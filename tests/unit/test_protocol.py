@@ -295,6 +295,7 @@ def test_four_learners(nodes: tuple[int, ...]) -> None:
     assert all(search(World(nodes, wishes)) > 10 for wishes in WISHES.values())
 
 
+@pytest.mark.exhaustive
 def test_two_wishes_and_an_update_each() -> None:
     assert search(World((0, 0, 1), [(1, 2), (2, 0), (0, 1)], updates=1)) > 1000
 

@@ -37,6 +37,7 @@ def test_random_regular_graphs_expand() -> None:
         assert second <= (2.15 * np.sqrt(d - 1) + 1) / (d + 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_all_regular_graphs_are_about_equally_likely() -> None:
     """There are 70 connected labeled cubic graphs of 6 nodes: 60 prisms and 10 of the kind K(3,3)."""
@@ -56,6 +57,7 @@ def test_pairs_are_connected_with_probability_p(p: float) -> None:
     assert abs(np.mean(edge_counts) - pairs * p) <= 4 * deviation
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_pairs_are_connected_independently() -> None:
     """No two edges are correlated, whether they share a replica or not."""

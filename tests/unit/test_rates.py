@@ -134,7 +134,7 @@ def test_a_warm_up_longer_than_the_run_rises_to_its_end() -> None:
 )
 def test_the_rate_follows_the_neighbors(tmp_path, method, sizes):
     rate = "--lr.base 0.01 --lr.scaling neighbors --lr.decay none --lr.warmup_epochs 0"
-    main(f"simulate -n 8 --task digits --epochs 3 --run {tmp_path} {rate} {method}".split())
+    main(f"simulate -n 8 --task digits --model mlp --epochs 3 --run {tmp_path} {rate} {method}".split())
     records = log.read(tmp_path / "metrics.jsonl")
     sizes = sizes or [3, *(min(8, record["next_neighbors"] + 1) for record in records[:2])]
     assert [record["lr"] for record in records] == pytest.approx([0.01 * size for size in sizes])

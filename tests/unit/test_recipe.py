@@ -48,7 +48,7 @@ def test_an_elastic_run_keeps_its_length(tmp_path):
     assert resolve(run_folder.choose_part(config, 4), DIGITS, 4).epochs == 40
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [24, 44])
 def test_digits_are_learned_on_a_ring(tmp_path, n):

@@ -180,6 +180,7 @@ def ranked_methods(capsys, *arguments):
 JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth="
 
 
+@pytest.mark.sampled(5, shift=2)
 @pytest.mark.parametrize(
     ("arguments", "first"),
     [

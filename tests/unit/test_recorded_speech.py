@@ -313,6 +313,7 @@ def test_features_are_neither_held_in_memory_nor_copied_to_workers(folder):
     assert not train.inputs.is_shared()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(not FESTVOX_RU.is_dir(), reason="Debian's package festvox-ru is not installed")
 def test_the_russian_festival_voice_is_read():

@@ -118,6 +118,7 @@ def test_names_show_the_base_rate_only_if_the_peaks_differ(tmp_path, peak, is_na
     assert ["lr.base" in name for name in names] == [is_named] * 2
 
 
+@pytest.mark.exhaustive
 def test_epochs_may_be_without_evaluation(tmp_path: Path) -> None:
     """None stands for them: the final metric of an unfinished run is that of its last evaluation."""
     values, options = (None, 0.5, None, 0.9, None), {"evaluate_every": 2, "epochs": 6}

@@ -67,7 +67,7 @@ def test_every_option_is_off_its_default_in_some_case():
     assert changed == defaults.keys() - {"fit_to_link", "transport"}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_is_stopped_and_resumed_from_its_own_config(monkeypatch, case):

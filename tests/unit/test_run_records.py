@@ -65,6 +65,7 @@ def test_the_bytes_between_two_nodes(options, models):
     assert 8 * record["inter_node_bytes_per_step"] == models * MODEL
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("algorithm", ["gossip", "mean", "adpsgd", "choco --graph ring"])
 def test_no_byte_leaves_a_single_node_and_all_leave_a_node_of_one_replica(algorithm):
     layouts = [simulate(f"--algorithm {algorithm} --clock.ranks_per_node {size}", 4, str(size)) for size in (4, 2, 1)]
@@ -107,6 +108,7 @@ def test_a_simulation_of_format_4_continues_within_its_epoch(monkeypatch):
     assert {name: record[name] for name in expected} == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["gossip", "adpsgd"])
 def test_checkpoints_within_an_epoch_follow_the_clock_by_default_and_change_nothing(monkeypatch, algorithm):
     options = f"--algorithm {algorithm} --keep_checkpoints 9"

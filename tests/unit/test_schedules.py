@@ -160,6 +160,7 @@ def test_schedules_without_a_period(spec: str) -> None:
     assert schedule.random == (spec in RANDOM)
 
 
+@pytest.mark.sampled(3)
 @for_each_spec
 @pytest.mark.parametrize("n", [1, 2, 3, 6, 12])
 def test_the_degree_is_the_largest_of_all_rounds(spec: str, n: int) -> None:
@@ -170,6 +171,7 @@ def test_the_degree_is_the_largest_of_all_rounds(spec: str, n: int) -> None:
     assert max(max_degree(W(schedule, t)) for t in rounds) == schedule.degree
 
 
+@pytest.mark.sampled(3, shift=2)
 @for_each_spec
 @pytest.mark.parametrize("n", [1, 2, 3, 7, 12])
 def test_every_round_is_doubly_stochastic_and_knows_whether_it_is_symmetric(spec: str, n: int) -> None:

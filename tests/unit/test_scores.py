@@ -71,6 +71,7 @@ def refusal(capsys, code, *options):
     return line
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kinds", ["adamw,linear,answers", "sgd,linear,ignored"])
 @pytest.mark.parametrize("algorithm", ["allreduce", "gossip"])
 def test_blocking_steps_train_one_model_on_any_number_of_replicas(tmp_path, kinds, algorithm):
@@ -114,6 +115,7 @@ options.update(models=dict(bias=lambda: nn.Conv1d(1, 2, 1)), recipe=Recipe(epoch
 """
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "options",
     [
@@ -134,6 +136,7 @@ def test_methods_without_a_barrier_learn_the_frequency_among_all_labels(options)
     assert frequency == pytest.approx(0.8, abs=0.06)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["allreduce", "gossip", "adpsgd"])
 def test_a_declared_mask_may_leave_batches_without_labels(algorithm):
     records = simulate(MASKED + "options.update(batch_weight=BatchWeight(ignore_index=0))", f"--algorithm={algorithm}")
@@ -169,6 +172,7 @@ def test_the_test_labels_do_not_steer_a_plateau():
     torch.testing.assert_close(weights(Path("wrong")), weights(Path("right")), rtol=0, atol=0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [[], ["--run=next", "--init_from=run", "--keep_epochs=true"]])
 def test_a_new_split_is_refused(capsys, options):
     with stopped_in_second_epoch():

@@ -27,6 +27,7 @@ def states(sim, name):
     return [torch.cat([state[name].flatten() for state in each.state.values()]) for each in sim.optimizers.all]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("algorithm", ["gossip", "dpsgd:gain=true"])
 @pytest.mark.parametrize(
     ("kind", "name"),

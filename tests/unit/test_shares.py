@@ -35,6 +35,7 @@ def changes(history):
     return np.diff(history, axis=0).any(axis=1).sum()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("spread", [0.02, 0.2])
 @pytest.mark.parametrize("size", [2, 16, 128])
 def test_equal_hosts_keep_equal_shares(size, spread):

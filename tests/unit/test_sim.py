@@ -67,6 +67,7 @@ def separate(models, optimizers, batch):
     return torch.stack(losses)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("chunk", [None, 1, 2])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_without_communication_each_replica_trains_as_a_model_of_its_own(name, chunk):

@@ -31,6 +31,7 @@ class Recorded:
         return self._samples.__getitems__(indices)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("on_failure", "left"), [("deal", 3 * 479), ("drop", 479 + 6 * 32 + 10 * 32)])
 def test_what_dead_replicas_have_left_is_dealt_to_the_others_or_dropped(on_failure: Any, left: int) -> None:
     """Three shards of 479 samples, of which a replica loads another batch of 32 in the step in which it dies."""

@@ -136,6 +136,7 @@ def train(sim, steps):
     return sim.buffers[0]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("algorithm", ["solo", "allreduce"])
 @pytest.mark.parametrize("name", RECIPES)
 def test_replicas_step_as_in_plain_pytorch(name, algorithm):
@@ -158,6 +159,7 @@ def test_replicas_step_as_in_plain_pytorch(name, algorithm):
         torch.testing.assert_close(sim.stack.replica(index).state_dict(), model.state_dict())
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("options", [{}, {"graph": "ring"}, {"algorithm": "decentlam", "graph": "ring"}], ids=str)
 @pytest.mark.parametrize("name", RECIPES)
 def test_stacking_and_resuming_change_nothing(name, options):
@@ -189,6 +191,7 @@ def test_survivors_and_new_replicas_step_as_one_model(name):
     torch.testing.assert_close(sim.buffers[0], alone.buffers[0].expand(N, -1))
 
 
+@pytest.mark.sampled(5, shift=1)
 @pytest.mark.parametrize("name", RECIPES)
 def test_asynchronous_replicas_learn_and_resume(name):
     def events():

@@ -38,7 +38,7 @@ def exchange(ends, wishes):
     return sum(vector.nbytes for vector in sent[0])
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.complex64], ids=str)
 @pytest.mark.parametrize("wishes", [(0, 10**6), (10**6, 5000), (10**6, 10**6)])
 def test_sketches_of_low_rank_keep_the_sum_and_end_in_consensus(dtype, wishes):

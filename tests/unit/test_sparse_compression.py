@@ -79,7 +79,7 @@ def test_unbiased_random_k_multiplies_by_d_over_k() -> None:
     assert torch.equal(round_trip(RandomK(0.14, unbiased=True), x), round_trip(RandomK(0.14), x) * (50 / 7))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fraction", [0.3, 0.7])
 def test_random_k_has_delta_k_over_d_on_average(fraction: float) -> None:
     """`||C(x)||^2` is a sum over k entries drawn without replacement, whose variance is known."""

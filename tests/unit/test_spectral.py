@@ -260,6 +260,7 @@ def test_a_directed_path_has_the_eigenvalues_of_its_diagonal(n: int) -> None:
     assert spectral_gap(MatrixTopology("path", matrix)) == 0.5
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize("n", [4, 60, 900])
 def test_a_chain_of_groups_has_the_eigenvalues_of_all_groups(n: int) -> None:
     """A ring, and a directed ring in which one replica also receives from the first one."""

@@ -99,6 +99,7 @@ def test_a_rank_that_has_joined_takes_part_and_waits_for_all() -> None:
     assert find_deadlock({0: joined, 1: trains, 2: Statement(1, {"round": 4})}) == (0, 2)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("wait", ["for all", "for all, each at another step", "in a chain"])
 def test_the_work_is_linear_in_the_number_of_ranks(wait, monkeypatch):
     n = 10_000

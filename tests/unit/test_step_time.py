@@ -40,6 +40,7 @@ def clocked(bandwidth: float, slowdown: float = 1, **method: Any) -> float:
     return step_costs(config, PARAMETERS, steps_per_epoch=100)[0].seconds
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("slowdown", [1, 3])
 @pytest.mark.parametrize("bandwidth", [125e6, 1.25e9, 12.5e9])
 def test_recommend_and_the_clock_agree_on_graphs_and_allreduce(bandwidth: float, slowdown: float) -> None:
@@ -115,6 +116,7 @@ def test_late_steps_hide_their_exchange() -> None:
     assert [seconds(0.5), seconds(1)] == pytest.approx([(seconds(0) + 1) / 2, 1])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "method",
     [

@@ -25,6 +25,7 @@ EXPERIMENTS = sorted(
 TUNED = [name for name in EXPERIMENTS if not name.endswith(("_tuning", "cnn"))]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", pages.MODULES)
 def test_the_tables_of_a_page_are_those_of_its_rows(name):
     tables = pages.MODULES[name].tables(STUDIES)

@@ -56,6 +56,7 @@ class Pairs:
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("n", [2, 10])
 @pytest.mark.filterwarnings("ignore:The recipe of task")
 def test_several_metrics_are_those_of_the_whole_test_set(capsys, n):
@@ -172,6 +173,7 @@ def losses(record):
     return [record.get("test_loss", record["loss"]), record["train_loss"]]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("form", OWN_LOSSES)
 def test_the_loss_of_a_model_is_used_in_any_form(form):
     expected = simulate(model_with("return linear(x)") + DOUBLED, "plain")[-1]
@@ -180,6 +182,7 @@ def test_the_loss_of_a_model_is_used_in_any_form(form):
     assert found.get("accuracy") == (expected["accuracy"] if "linear(x)" in OWN_LOSSES[form] else None)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("wrapper", ["Wrapper", "lambda: torch.compile(Net(), backend='eager')"])
 @pytest.mark.parametrize("others", ["", ", **others"])
 def test_a_wrapper_does_not_hide_the_name_of_the_labels(wrapper, others):
@@ -254,6 +257,7 @@ network = lambda: Detector(2, 2)
 """
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("collate", ["tuple(zip(*samples))", "tuple(zip(*[(a, b, b) for a, b in samples]))"])
 @pytest.mark.parametrize("loss", ["", "options['loss'] = lambda outputs, _: sum(outputs.values())"])
 def test_a_detector_has_losses_in_training_and_a_score_in_evaluation(collate, loss):
@@ -280,6 +284,7 @@ options['test_batch_size'] = 4
 MASKED = "lambda o, t: (nn.functional.cross_entropy(o, t % 2, reduction='none') * (t < 2)).sum() / (t < 2).sum()"
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("n", [2, 10])
 @pytest.mark.filterwarnings("ignore:The recipe of task")
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ CLOCK = {
 }
 
 
-@pytest.mark.sampled(7, shift=1)
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize(
     "options",
     [
@@ -164,7 +164,7 @@ def test_the_time_to_a_target_lies_between_two_evaluations(tmp_path):
     assert math.isnan(time_to_target.seconds_to(run, 29))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("target", [50.0, 80.0])
 def test_equal_implementations_seldom_have_a_lead(target):
     """At most 5 %, though the winner is picked afterwards; half of the runs miss the higher target."""
@@ -224,7 +224,7 @@ def simulate_gossip(folder, clock=NODES, **options):
     return runs.read(folder)
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "options",
     [

@@ -55,7 +55,7 @@ CASES = [
 ]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(7, shift=1)
 @pytest.mark.parametrize(("method", "name", "compression"), CASES)
 def test_a_value_that_no_replica_changes_stays_exactly_as_it_is(method, name, compression):
     # An allreduce divides a sum, which may overflow or be off in its last bit.
@@ -106,6 +106,7 @@ def test_the_error_of_four_bit_diloco_does_not_grow_with_the_neighbors(neighbors
     assert (sim.stack.parameters["x"] - exact.stack.parameters["x"])[:, is_small].abs().mean() < 0.05
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("method", [GOSSIP_ON_GRAPH, "dpsgd:gain=true"])
 @pytest.mark.parametrize("neighbors", [1, 30, 1e3, 1e8])
 def test_second_moments_do_not_grow_with_the_neighbors(method, neighbors):
@@ -116,6 +117,7 @@ def test_second_moments_do_not_grow_with_the_neighbors(method, neighbors):
     assert ratios.min() > 0.3 and ratios.max() < 4
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", ["three scales", "rare gradients", "spikes"])
 def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(case):
     scales = torch.ones(64)

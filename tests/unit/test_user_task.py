@@ -128,6 +128,7 @@ def test_parts_that_cannot_train_are_refused_before_the_run(tmp_path: Path, part
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("model", ["Branching(2, 2)", "nn.LazyLinear(2)"])
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_ordinary_models_and_labels_train_with_other_options(tmp_path: Path, model: str, algorithm: str) -> None:

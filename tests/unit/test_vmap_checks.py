@@ -174,6 +174,7 @@ def test_what_vmap_keeps_stays_batched(function):
     assert check_against_plain_pytorch(function) is None
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("function", [unchanged, switched_on, wrong_rule])
 @pytest.mark.parametrize("stop", [1, 3])
 def test_a_resumed_run_decides_as_the_whole_run(function, stop, monkeypatch):

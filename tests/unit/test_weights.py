@@ -181,6 +181,7 @@ def test_uniform_weights_on_a_star_give_a_warning_with_the_limit_weights() -> No
     np.testing.assert_allclose(limit_weights(reweighted), np.array([5, 2, 2, 2, 2]) / 13)
 
 
+@pytest.mark.exhaustive
 @settings(deadline=None)
 @given(st.integers(2, 30))
 def test_uniform_weights_converge_to_a_mean_weighted_by_degree_plus_one(n: int) -> None:

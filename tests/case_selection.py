@@ -1,5 +1,6 @@
 """Which cases of a parametrized test run when there is no time for all of them."""
 
+from collections import defaultdict
 from itertools import combinations
 
 SAMPLE_STRIDE = 7
@@ -28,8 +29,17 @@ def pairwise(cases):
     return [case for case in cases if case in chosen]
 
 
+def by_sample(cases):
+    """Return the groups that each get a case in a sample: tests, or files that are marked `sampled_by_file`."""
+    groups = defaultdict(list)
+    for case in cases:
+        end = "::" if case.get_closest_marker("sampled_by_file") else "["
+        groups[case.nodeid.partition(end)[0]].append(case)
+    return list(groups.values())
+
+
 def share_of(cases, ranks):
-    """Return a sample of one test's cases on four ranks, and all others on two, where they take half as long."""
+    """Return a sample of one group's cases on four ranks, and all others on two, where they take half as long."""
     possible = [case for case in cases if can_run(case, 4) and not case.get_closest_marker("two_ranks_suffice")]
     on_four = {case for case in possible if not can_run(case, 2) or case.get_closest_marker("prefers_four_ranks")}
     if possible:

@@ -10,7 +10,7 @@ from collections import defaultdict
 from pathlib import Path
 
 import pytest
-from case_selection import SAMPLE_STRIDE, every, factors, pairwise, share_of
+from case_selection import SAMPLE_STRIDE, by_sample, every, factors, pairwise, share_of
 from hypothesis import settings
 
 from hvd_gossip.comm.runtime import launcher
@@ -99,9 +99,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     elif config.option.split:
         if ranks not in (2, 4):
             raise pytest.UsageError(f"--split needs 2 or 4 ranks, but this job has {ranks}.")
-        kept = {case for cases in by_test(items) for case in share_of(choose(cases, False, ranks), ranks)}
+        kept = {case for cases in by_sample(default_cases(items)) for case in share_of(cases, ranks)}
+    elif config.option.sample:
+        kept = {case for cases in by_sample(default_cases(items)) for case in sample_of(cases, ranks)}
     else:
-        kept = {case for cases in by_test(items) for case in choose(cases, config.option.sample, ranks)}
+        kept = set(default_cases(items))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
 
@@ -126,14 +128,20 @@ def by_test(items: list[pytest.Item]) -> list[list[pytest.Item]]:
     return list(tests.values())
 
 
-def choose(cases: list[pytest.Item], is_sample: bool, ranks: int) -> list[pytest.Item]:
-    """Return the cases of one test that run on so many ranks."""
-    if len(factors(cases[0])) > 2:
-        cases = pairwise({case: factors(case) for case in cases})
-    if mark := cases[0].get_closest_marker("sampled"):
-        cases = every(mark.args[0], cases, **mark.kwargs)
-    if not is_sample:
-        return cases
+def default_cases(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases that run without an option."""
+    kept = []
+    for cases in by_test(items):
+        if len(factors(cases[0])) > 2:
+            cases = pairwise({case: factors(case) for case in cases})
+        if mark := cases[0].get_closest_marker("sampled"):
+            cases = every(mark.args[0], cases, **mark.kwargs)
+        kept += cases
+    return kept
+
+
+def sample_of(cases: list[pytest.Item], ranks: int) -> list[pytest.Item]:
+    """Return the sample of some cases that runs on so many ranks."""
     # A case that cannot run on more ranks would be in no complete run.
     needed = [case for case in cases if (mark := case.get_closest_marker("ranks")) and max(mark.args) == ranks]
     return needed + every(SAMPLE_STRIDE, cases, shift=ranks)

@@ -91,6 +91,7 @@ def test_mpi_equals_the_simulator_step_by_step(here, entry):
         compare(here, entry, GRAPHS[0], torch.float32, 2e-5)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("entry", ["dpsgd:order=atc", "dpsgd:order=awc"])
 def test_mpi_equals_the_simulator_on_every_graph(here, entry):
     """One step more than the longest period of four replicas."""
@@ -98,6 +99,7 @@ def test_mpi_equals_the_simulator_on_every_graph(here, entry):
         compare(here, entry, graph, steps=5)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("graph", ["ring:weights=lazy", "random_ring"])
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_a_whole_optimizer_equals_the_simulator_and_resumes(here, entry, graph):

@@ -86,6 +86,7 @@ def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk, monkeypatch)
         assert torch.equal(broadcast_(here, tensor, root), expected)
 
 
+@pytest.mark.sampled(2)
 @needs_horovod
 @pytest.mark.parametrize("shared_memory", [True, False])
 @pytest.mark.two_ranks_suffice

@@ -154,6 +154,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize(("kind", "entry", "graph"), CASES)
 def test_mpi_is_the_matrix_form_step_by_step(here, kind, entry, graph):
     mine, everyone = over_mpi(here, kind, entry, graph), in_one_process(here.size, kind, entry, graph)

@@ -84,6 +84,7 @@ def check_operations(here, dtype, shape, shared: random.Random, own: random.Rand
         check("neighbor_allreduce", pair, self_weight=0.5, src_weights={rank ^ 1: 0.5}, dst_weights=[rank ^ 1])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_random_layouts_and_forms(here, dtype):
     shared, own = random.Random(dtype), random.Random(f"{dtype} {here.rank}")

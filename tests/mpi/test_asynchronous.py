@@ -40,6 +40,7 @@ def total(tensor: torch.Tensor) -> torch.Tensor:
     return hvd.allreduce(tensor.detach().to(torch.float64), op=hvd.Sum)
 
 
+@pytest.mark.sampled(7, shift=1)
 @pytest.mark.parametrize("size", [1, 12_167, 1_000_003])
 @pytest.mark.parametrize(
     ("graph", "compression"), [("ring", None), ("random_matching", None), ("random_matching", torch.bfloat16)], ids=str
@@ -61,6 +62,7 @@ def test_the_sum_changes_by_updates_alone(here, path, size, graph, compression):
         assert sum(here.allgather(optimizer.gossip.mixer.traffic.neighbors)) > 0
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.complex64], ids=str)
 def test_values_of_any_dtype_reach_consensus(here, path, dtype):
     """Without updates every rank comes to the mean of the first values."""
@@ -78,6 +80,7 @@ def test_values_of_any_dtype_reach_consensus(here, path, dtype):
         assert (parameter.detach() - value).abs().max() <= tolerance
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("compression", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.complex64], ids=str)
 def test_compression_halves_messages_and_still_reaches_consensus(here, path, dtype, compression):
@@ -312,6 +315,7 @@ def test_a_loaded_model_counts_not_what_exchanges_have_made_of_the_old_one(here,
     assert torch.allclose(total(x), torch.tensor(10.0 * sum(range(here.size)), dtype=torch.float64))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("group_size", [1, 2])
 @pytest.mark.prefers_four_ranks
 def test_super_learners_step_with_the_mean_gradient_of_their_group(here, path, group_size):

@@ -30,7 +30,7 @@ from hvd_gossip.balance.monitor import Obstacle, Remedy
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.utils import timer as timers
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 several_ranks = pytest.mark.ranks(2, 4, reason="one rank has nobody to wait for")
 two_workers = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 """PyTorch warns if a rank is bound to a single core."""
@@ -89,6 +89,7 @@ def expected_batches(dataset, epoch):
     return [batch.tolist() for batch in plain_loader(dataset, epoch)]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("rest", "has_workers"), [(0, False), (1, False), (3, True), (7, False)])
 def test_global_batches_do_not_depend_on_the_shares(clock, rest, has_workers):
     dataset = range(20 * 8 * hvd.size() + rest)
@@ -225,6 +226,7 @@ def test_exact_means_give_the_weights_of_one_process(clock, passes, kind):
     torch.testing.assert_close(result, train(plain_loader(samples(), 0), clock, passes, kind), rtol=0, atol=1e-6)
 
 
+@pytest.mark.sampled(2)
 @several_ranks
 @pytest.mark.parametrize("options", [{}, {"algorithm": "gossip"}], ids=["4 bits", "gossip"])
 def test_a_gpu_is_timed_by_its_events(options, monkeypatch):
@@ -422,6 +424,7 @@ def take_steps(clock, seconds, batches=None, **options):
     return optimizer
 
 
+@pytest.mark.sampled(4)
 @several_ranks
 @pytest.mark.parametrize(
     ("options", "remedy"),
@@ -461,6 +464,7 @@ def test_varying_steps_suggest_gossip_unless_it_runs(clock, hints, algorithm):
     )
 
 
+@pytest.mark.sampled(3)
 @several_ranks
 @pytest.mark.parametrize(
     ("highest", "power", "remedy"), [(12, 1, None), (8, 1, Remedy.RAISE_LIMIT), (12, 0, Remedy.REPLACE_HOSTS)]
@@ -597,6 +601,7 @@ def in_thread(batches):
         yield from ahead(iter(lambda: pool.submit(next, batches, None).result(), None))
 
 
+@pytest.mark.sampled(3)
 @several_ranks
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("prefetch", [ahead, in_bursts, in_thread])
@@ -656,6 +661,7 @@ def test_slow_workers_get_a_smaller_share_and_no_wrong_hint(clock, hints):
     assert hints == []
 
 
+@pytest.mark.sampled(2)
 @several_ranks
 @two_workers
 @pytest.mark.parametrize(("loading", "is_idle"), [(6, False), (1, True)])
@@ -699,6 +705,7 @@ def test_bursts_of_a_plain_loader_get_the_hint(clock, hints):
     assert [line.endswith(monitor.REMEDIES[Remedy.BALANCE]) for line in hints] == [True] * (hvd.rank() == 0)
 
 
+@pytest.mark.sampled(4)
 @several_ranks
 @pytest.mark.parametrize(
     ("algorithm", "power", "warns"),

@@ -60,6 +60,7 @@ def train_alone(passes, counts_tokens):
     return model.state_dict()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("passes", [1, 4])
 @pytest.mark.parametrize("counts_tokens", [True, False])
 def test_the_trainer_also_when_resumed(passes, counts_tokens):
@@ -99,6 +100,7 @@ def test_a_model_that_ignores_the_count_of_tokens_trains_as_with_equal_shares():
 
 
 # Only on a graph and with Adam does each rank clip its own gradient.
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("optim", "graph", "power"), [("adamw_torch", "ring", 0.5), ("adamw_torch", "auto", 0), ("sgd", "auto", 0)]
 )
@@ -207,6 +209,7 @@ def test_accelerate_resumes_from_every_step(monkeypatch):
         torch.testing.assert_close(run(step), whole, msg=f"resumed from step {step}")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("limit", [3, 5])
 def test_lightning_reshuffles_and_resumes(limit, monkeypatch):
     import lightning.pytorch as pl

@@ -193,6 +193,7 @@ def test_all_ranks_skip_a_step_that_overflows_on_one(here, options, synchronizes
     assert_trained_alike(script, alone, "none")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_leftover", [False, True])
 def test_a_rank_that_has_joined_adds_zeros(here, options, has_leftover):
     script = Script(**options)

@@ -73,6 +73,7 @@ def train(module, rank: int, case: str, **more) -> nn.Module:
     return model
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", CASES)
 def test_allreduce_and_the_default_give_the_parameters_of_horovods_optimizer(here, horovod, case):
     theirs = train(horovod, here.rank, case).state_dict()

@@ -77,7 +77,7 @@ def simulated(graph: Topology, values: torch.Tensor, compression) -> tuple[torch
     return mix_once(mixer, values.clone()), mixer
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5, shift=3)
 @pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_named_graphs_give_the_bits_of_the_direct_exchange(here, dtype, compression):
@@ -122,6 +122,7 @@ def test_the_bytes_that_are_counted_are_those_that_leave(here, monkeypatch, comp
         mixer.free()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_cliques_equal_the_dense_product(here, dtype):
     tolerance = {torch.float64: 1e-14, torch.complex128: 1e-14, torch.bfloat16: 2**-6, torch.float16: 2**-9}
@@ -135,6 +136,7 @@ def test_cliques_equal_the_dense_product(here, dtype):
         mixer.free()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.skipif(not IS_COMPILED, reason="the package was installed without a compiler")
 @pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
 @pytest.mark.parametrize("way", ["messages", "gloo", "rows", "slices", "in place", "aside", "gloo aside"])
@@ -262,6 +264,7 @@ def test_enqueued_averages_that_share_a_transport_count_their_own_messages(here,
     mixer.free()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 @pytest.mark.parametrize("way", ["nccl", "staged", "direct"])
 def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeypatch, way, compression):

@@ -11,6 +11,8 @@ from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import from_first
 
+pytestmark = pytest.mark.sampled_by_file
+
 
 @pytest.fixture
 def config(here, folder):
@@ -22,6 +24,7 @@ def config(here, folder):
     return build
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.filterwarnings("ignore:.*a new instance cannot load")
 @pytest.mark.parametrize("is_simulated", [False, True])
 def test_grown_buffers_survive_runs_that_follow_each_other(here, folder, config, is_simulated):
@@ -41,6 +44,7 @@ def test_grown_buffers_survive_runs_that_follow_each_other(here, folder, config,
         torch.testing.assert_close(second.backend.model.get_buffer(name), expected[name])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["torch.optim.Adam", "Own"])
 def test_states_find_their_parameters_in_other_groups(here, folder, config, kind):
     old = run.build_trainer(config("old", with_optimizer(kind, "vectors_first"), merge=False), here)

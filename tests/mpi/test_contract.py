@@ -16,7 +16,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 from hvd_gossip.torch.engine.mean import engine
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(6)
 
@@ -59,6 +59,7 @@ def test_only_the_last_declared_pass_sends_and_ends_with_the_mean(declared):
     torch.testing.assert_close(gradients(script), gradients(alone))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "allreduce", "gossip", "dpsgd"])
 def test_no_sync_accumulates_as_declared_passes_do(algorithm):
     options = {"algorithm": algorithm, "allreduce_backend": "mpi"}
@@ -188,6 +189,7 @@ EDITS += [lambda script: gradients(script) and clip_grad_value_(script.model.par
 EDITS += [lambda script: [p.grad.add_(p.detach(), alpha=0.1) for p in script.model.parameters() if p.grad is not None]]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("joins", [False, True])
 def test_a_random_script_gets_the_result_of_plain_pytorch(seed, joins):
@@ -228,6 +230,7 @@ def test_a_rank_that_is_left_alone_goes_on_with_gradients_that_it_makes_from_the
     assert_trained_alike(script, alone, None)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("passes", PASSES)
 def test_a_sum_is_taken_once_however_the_gradients_come_about(passes):
     script, alone = exact(op=hvd.Sum), Script(is_alone=True)
@@ -310,6 +313,7 @@ def test_discarding_the_mean_on_one_rank_is_an_error(owner):
     assert torch.equal(script.values(), before)
 
 
+@pytest.mark.sampled(4)
 @several_ranks
 @pytest.mark.parametrize("passes", [one_pass, undeclared_passes, after_a_discarded_pass])
 @pytest.mark.parametrize("set_to_none", [True, False])
@@ -381,6 +385,7 @@ def test_ranks_with_different_loss_scales_skip_one_update_and_share_a_scale():
 # Several optimizers
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("compression", ["none", "int4"])
 @pytest.mark.parametrize("joins", [False, True])
 def test_a_gan_whose_generator_leaves_gradients_in_the_discriminator(compression, joins):
@@ -411,6 +416,7 @@ def test_a_gan_whose_generator_leaves_gradients_in_the_discriminator(compression
     torch.testing.assert_close(values, expected, rtol=0, atol=1e-6 if compression == "none" else 0.01)
 
 
+@pytest.mark.sampled(3)
 @several_ranks
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("case", ["no batch", "one optimizer", "join"])

@@ -75,6 +75,7 @@ def test_the_page_has_every_algorithm():
     assert set(table_rows()) == set(SYNCHRONOUS)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_the_table_tells_what_is_kept_and_sent(here, name):
     if here.size == 1:

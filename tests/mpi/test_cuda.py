@@ -128,6 +128,7 @@ def train_and_resume(device, options):
     return mean, second.values()
 
 
+@pytest.mark.sampled(14, shift=2)
 @pytest.mark.parametrize("options", [*EVERYWHERE, *(pytest.param(case, marks=on_two_ranks) for case in CASES)], ids=str)
 def test_every_algorithm_trains_and_resumes_as_on_cpus(gpu, options):
     values = train_and_resume(gpu, options)
@@ -139,6 +140,7 @@ def test_every_algorithm_trains_and_resumes_as_on_cpus(gpu, options):
         torch.testing.assert_close(values, train_and_resume("cpu", options), rtol=0, atol=tolerance)
 
 
+@pytest.mark.sampled(3)
 @on_two_ranks
 @pytest.mark.parametrize("options", [*SINGLE_NEIGHBORS, {"algorithm": "deep_squeeze", "graph": "ring"}], ids=str)
 def test_algorithms_of_users_train_and_resume_as_on_cpus(gpu, options):
@@ -182,6 +184,7 @@ def test_the_device_refuses_what_cuda_would_and_counts_waits(cuda, gpu):
     assert cuda.waits == {"script item": 1, "script copy": 2}
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     "options",
     [
@@ -332,6 +335,7 @@ def test_the_baseline_stays_with_horovod(here, gpu, monkeypatch, reason):
     assert devices == {device}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["auto", "gossip"])
 @on_two_ranks
 def test_the_weights_that_cudnn_has_packed_stay_in_their_storage(here, gpu, method):
@@ -355,6 +359,7 @@ def test_the_weights_that_cudnn_has_packed_stay_in_their_storage(here, gpu, meth
     torch.testing.assert_close(values, trained("cpu")[0])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("entry", ["auto", "allreduce", "adpsgd"])
 @on_two_ranks
 def test_the_trainer_gives_the_records_of_cpus(here, cuda, folder, monkeypatch, entry):

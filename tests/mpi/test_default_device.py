@@ -25,6 +25,7 @@ def test_every_new_tensor_names_its_device():
                 assert "device" in [keyword.arg for keyword in node.keywords], f"{path}:{node.lineno}"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [

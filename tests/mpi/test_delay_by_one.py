@@ -10,13 +10,14 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 
 
 def new_script(name="sgd", **options):
     return Script(name, algorithm="delay_by_one:gain=true" if name == "adamw" else "delay_by_one", **options)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("options", [{}, {"transport": "gloo"}, {"overlap": True}], ids=str)
 def test_ranks_equal_the_simulator(name, options):
@@ -49,6 +50,7 @@ def test_the_average_runs_in_the_background_without_further_options(here, transp
         torch.testing.assert_close(work.result[0], hvd.allreduce(script.gossip.engine.buffers[0]))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("clamps", [False, True])
 def test_a_resumed_script_is_equal_bit_for_bit(name, clamps):
@@ -68,6 +70,7 @@ def test_a_resumed_script_is_equal_bit_for_bit(name, clamps):
         assert torch.equal(trained(script, range(7, 12)), expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("action", ["evaluate the mean", "forward on rank 0", "load on rank 0", "closure"])
 def test_what_a_script_does_between_steps_changes_no_bit(action):
     expected = new_script().train(range(8))

@@ -46,6 +46,7 @@ WAYS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
     "odd", [torch.ones(2, 3, dtype=torch.float64), torch.ones(2, 4), torch.ones(2, 3, 1), torch.ones(2, 3).bfloat16()]

@@ -89,6 +89,7 @@ def test_five_thousand_rebuilds_leave_nothing_behind(here):
     assert grown < 20_000, f"grew by {grown} KiB"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.two_ranks_suffice
 def test_the_store_frees_what_it_drops(here, monkeypatch):
     monkeypatch.setattr(dist_graph, "CACHED_GRAPHS", 1)

@@ -19,6 +19,8 @@ from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records import log
 from hvd_gossip.train.records.checkpoint import complete_checkpoints, read_files
 
+pytestmark = pytest.mark.sampled_by_file
+
 METHODS = {
     "gossip": {},
     "allreduce": {"algorithm": "allreduce"},
@@ -59,6 +61,7 @@ def last_states(folder):
     return [state["replicas"] for state in read_files(complete_checkpoints(folder / "checkpoints")[-1][1])]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("method", METHODS)
 def test_ranks_augment_clip_and_evaluate_as_the_simulator_does(here, train, configure, method):
     options = METHODS[method] | {"optimizer__clip_norm": 0.2}
@@ -66,7 +69,7 @@ def test_ranks_augment_clip_and_evaluate_as_the_simulator_does(here, train, conf
     assert losses(train("ranks", **options)) == pytest.approx(losses(simulated), rel=1e-4)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(14, shift=6)
 @pytest.mark.parametrize("precision", ["fp16", "bf16"])
 @pytest.mark.parametrize("method", METHODS | ROUNDED)
 def test_mixed_precision_trains_the_model_of_float32_on_uneven_shards(train, method, precision):
@@ -77,6 +80,7 @@ def test_mixed_precision_trains_the_model_of_float32_on_uneven_shards(train, met
     assert found != pytest.approx(expected, rel=1e-6)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("method", ["allreduce", "int4", "gossip"])
 def test_an_overflow_lowers_the_scale_of_all_that_wait_for_the_mean(here, configure, method):
     trainer = run.build_trainer(configure("run", precision="fp16", **(METHODS | ROUNDED)[method]), here)
@@ -88,6 +92,7 @@ def test_an_overflow_lowers_the_scale_of_all_that_wait_for_the_mean(here, config
 
 
 # How far asynchronous replicas drift in these few steps depends on the machine's load.
+@pytest.mark.sampled(6)
 @pytest.mark.filterwarnings("ignore:The averaged model is far worse")
 @pytest.mark.parametrize("batch", [0, -1], ids=["replica", "averaged model"])
 @pytest.mark.parametrize("method", ["ring", "late", "asynchronous"])
@@ -130,6 +135,7 @@ def test_all_ranks_together_read_two_test_sets(here, train, monkeypatch):
     assert sorted(index for part in here.allgather(own[each:]) for index in part) == list(range(600))
 
 
+@pytest.mark.exhaustive
 def test_only_rank_0_lists_the_photographs_and_does_so_once(here, configure, folder, monkeypatch):
     data = from_first(here, lambda: write_photographs(folder))
     listed = []
@@ -150,6 +156,7 @@ def test_a_damaged_test_image_on_one_rank_is_one_line_on_all(here, configure, fo
         trainer.run()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.two_ranks_suffice
 @pytest.mark.parametrize("method", ["gossip", "ring"])
 def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(here, train, monkeypatch, method):
@@ -182,6 +189,7 @@ def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(h
     assert torch.backends.cudnn.benchmark and matmul == ["high", "high"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [{"algorithm": "delay_by_one"}, METHODS["ring"]], ids=["late", "overlapped"])
 def test_an_epoch_counts_the_average_that_its_last_step_has_started(train, options):
     records = log.read(train("run", **options) / "metrics.jsonl")

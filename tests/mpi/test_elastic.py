@@ -20,6 +20,8 @@ from hvd_gossip.torch.elastic import ElasticSampler, HostsUpdatedInterrupt, Torc
 from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.snapshots import Snapshots
 
+pytestmark = pytest.mark.sampled_by_file
+
 STORED = Path(__file__).parents[1] / "released/elastic_commit_format_1"
 
 
@@ -48,6 +50,7 @@ def take_step(state):
     state.step += 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip", "gossip:delay=true", "diloco:period=2"])
 def test_commits_change_no_bit_and_restore_undoes_the_steps_after_them(algorithm, monkeypatch):
     always_delay(monkeypatch.setattr)
@@ -163,6 +166,7 @@ def test_rank_0_gets_the_mean_of_the_replicas_that_remain():
     torch.testing.assert_close(found, expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_a_restart_on_gpus_continues_from_the_mean_of_the_commits(here, algorithm, monkeypatch, tmp_path_factory):
     folder = tmp_path_factory.mktemp(f"host{here.rank}")

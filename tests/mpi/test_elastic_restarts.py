@@ -17,7 +17,10 @@ from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.torch.elastic import TorchState, keeper, running, shared_tensors
 from hvd_gossip.torch.elastic.snapshots import Snapshots, read_commit
 
-pytestmark = pytest.mark.filterwarnings("ignore:The commits of the early calls", "ignore:The commit of an earlier")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:The commits of the early calls", "ignore:The commit of an earlier"),
+    pytest.mark.sampled_by_file,
+]
 
 
 class Job:
@@ -140,6 +143,7 @@ def test_an_optimizer_of_another_class_stops_the_script(job):
     job.check_stop(script, "was SGD in the last commit, but is Adam")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("steps", [1, 4])
 def test_each_stage_returns_its_own_model(job, steps):
     def script():
@@ -158,6 +162,7 @@ def test_each_stage_returns_its_own_model(job, steps):
     torch.testing.assert_close(job.start(script), expected)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("skips", [True, False])
 @pytest.mark.parametrize("dies_between", [True, False])
 def test_each_fold_gets_its_own_model(job, skips, dies_between):
@@ -200,6 +205,7 @@ def save_each_epoch(job, epochs, first=0):
     return results, saved, flat(state.model)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("budget", "epochs"), [(0, 6), (1 << 24, 20)])
 def test_a_call_in_each_epoch_gets_its_own_model_from_memory_or_disk(job, budget, epochs, monkeypatch):
     monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", budget)
@@ -215,6 +221,7 @@ def test_a_call_in_each_epoch_gets_its_own_model_from_memory_or_disk(job, budget
         assert (path.is_symlink() and not commits.links_of(path).exists()) == (file.state in moved)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("limit", [(keeper, "KEPT_BYTES", 0), (commits, "MIN_FREE_BYTES", 1 << 60)])
 def test_a_dropped_commit_is_reported_at_once_and_a_restart_has_to_skip_its_call(job, limit, monkeypatch):
     monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
@@ -258,6 +265,7 @@ def test_a_tensor_that_a_dead_rank_has_half_written_is_completed(tmp_path):
     assert torch.equal(stored.view(torch.float32), tensor)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_own_states", [True, False])
 def test_folds_that_reset_one_model_never_score_that_of_another(job, has_own_states, monkeypatch):
     monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
@@ -315,6 +323,7 @@ def test_a_loop_that_the_state_counts_may_always_save(job, monkeypatch):
     torch.testing.assert_close(job.start(script), expected)
 
 
+@pytest.mark.exhaustive
 def test_a_counter_that_is_committed_between_the_calls_does_not_run_ahead(job, monkeypatch):
     monkeypatch.setattr(keeper, "KEPT_BYTES", 0)
 

@@ -16,7 +16,7 @@ from hvd_gossip.torch.engine.mixing.clipping import CommonClipping
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 
 
 def clip(script, step):
@@ -55,6 +55,7 @@ def continued_with_clipping():
     return script.train(range(2, 4), clip)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", [sgd, torch.optim.AdamW])
 @pytest.mark.parametrize("earlier_steps", [0, 2])
 def test_a_loaded_state_changes_the_engine_in_the_next_step(kind, earlier_steps):
@@ -77,6 +78,7 @@ def test_a_loaded_state_changes_the_engine_in_the_next_step(kind, earlier_steps)
         assert resumed.optimizer.gossip.feedback.summary() == first.optimizer.gossip.feedback.summary()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, reason="the replicas have to differ")
 @pytest.mark.parametrize("earlier", ["local_sgd:period=50", "diloco:period=50"])
 @pytest.mark.parametrize("later", ["mean", "allreduce"])

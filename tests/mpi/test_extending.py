@@ -15,6 +15,8 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.sim import Simulator
 
+pytestmark = pytest.mark.sampled_by_file
+
 METHODS = [
     ("lazy", "chordal_ring:chord=2"),
     ("clipped", "star"),
@@ -55,6 +57,7 @@ def batches(count):
     return torch.randn(count, hvd.size(), 5, 8, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 
 
+@pytest.mark.sampled(5, shift=1)
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
 @pytest.mark.parametrize(("algorithm", "graph"), METHODS)
 def test_ranks_equal_the_simulator_and_send_as_much(here, algorithm, graph, transport):
@@ -69,6 +72,7 @@ def test_ranks_equal_the_simulator_and_send_as_much(here, algorithm, graph, tran
     assert optimizer.gossip.traffic.bytes == simulator.mixer.sent[here.rank]
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(("algorithm", "graph"), METHODS)
 def test_a_loaded_state_continues_bit_for_bit(here, algorithm, graph):
     def build():

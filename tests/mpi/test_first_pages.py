@@ -12,6 +12,8 @@ from code_blocks import DOCS, examples, run_code, run_example
 
 from hvd_gossip import torch as hvd
 
+pytestmark = pytest.mark.sampled_by_file
+
 
 @pytest.fixture(autouse=True)
 def _started_as_a_script(here, folder, monkeypatch):
@@ -46,6 +48,7 @@ def check_checkpoint(variables: dict, path: str) -> None:
         assert all(torch.equal(value, saved[name]) for name, value in model.state_dict().items())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 @pytest.mark.two_ranks_suffice
 def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm):
@@ -71,6 +74,7 @@ def test_the_tutorial_shows_what_its_script_prints(here, monkeypatch, capsys):
     torch.testing.assert_close(printed, figures((DOCS / "tutorial.rst").read_text()), rtol=0.02, atol=0.003)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("option", ["--graph=ada:k0=dense,over=5", "--algorithm=gossip", "--algorithm=auto"])
 @pytest.mark.filterwarnings("ignore:.*Ada needs at least 4 replicas")
 @pytest.mark.two_ranks_suffice

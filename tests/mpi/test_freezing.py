@@ -12,6 +12,7 @@ from hvd_gossip import torch as hvd
 pytestmark = pytest.mark.usefixtures("initialized")
 
 
+@pytest.mark.sampled(6, shift=1)
 @pytest.mark.parametrize(
     "way", ["auto", "int4", "gossip", "overlap", "allreduce", "dpsgd:gain=true", "gradient_tracking", PLAIN_DILOCO]
 )
@@ -73,6 +74,7 @@ def test_layers_that_take_turns_are_averaged_at_the_end_of_the_period(here, way)
     assert [layer.weight.mean().item() for layer in layers] == pytest.approx(expected)
 
 
+@pytest.mark.sampled(6, shift=1)
 @pytest.mark.parametrize("way", ["int4", "diloco:period=3", "diloco:period=3,delay=1", "noloco:period=3"])
 @pytest.mark.parametrize("stop", [4, 6, 7])
 def test_layers_that_take_turns_resume_bit_for_bit(here, way, stop):

@@ -13,7 +13,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 Script = partial(gossip_scripts.Script, graph="one_peer_exponential")
 
 
@@ -23,6 +23,7 @@ def test_overlap_changes_no_bit_with_a_group_size(transport):
     assert torch.equal(Script("sgd", True, **options).train(range(6)), Script("sgd", **options).train(range(6)))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["gossip", "dpsgd:order=awc,gain=true"])
 def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method):
     script = Script(algorithm=method)
@@ -35,6 +36,7 @@ def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method
     assert script.gossip.traffic.bytes == pytest.approx(sim.traffic.bytes, rel=0.35 if hvd.size() % 2 else 0.01)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("options", [{}, {"parts": True}, {"transport": "gloo"}, {"compression": hvd.Compression.bf16}])
 def test_overlap_changes_no_bit(name, options):
@@ -43,6 +45,7 @@ def test_overlap_changes_no_bit(name, options):
     assert torch.equal(overlapped.train(range(30)), plain.train(range(30)))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shared", "01")
 def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", shared)
@@ -52,7 +55,7 @@ def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
     torch.testing.assert_close(rounded, exact, rtol=0, atol=0.09)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("method", ["gossip", "gradient_tracking:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 15])
 def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
@@ -65,6 +68,7 @@ def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
         assert torch.equal(script.train(range(stop, 30)), expected)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0"])
 @pytest.mark.parametrize("steps_before", [0, 5])
 def test_ranks_agree_however_a_state_is_loaded(route, steps_before):
@@ -132,6 +136,7 @@ def test_set_graph_goes_on_with_dpsgd_and_auto_with_gossip(method):
     script.check_agreement()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["closure", "scaler", "accumulation"])
 def test_other_ways_to_step_give_the_same_model(way):
     expected = Script(dtype=torch.float32).train(range(12))
@@ -152,6 +157,7 @@ def test_other_ways_to_step_give_the_same_model(way):
     assert torch.equal(flat(script.model), expected)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("way", ["clip", "clip with a scaler", "clip rarely", "divide"])
 def test_clipped_sgd_moves_as_far_as_with_allreduce(way):
     def distance(**options):

@@ -20,6 +20,7 @@ from hvd_gossip.sim import Simulator
 pytestmark = [
     pytest.mark.usefixtures("initialized"),
     pytest.mark.ranks(2, 3, 4, 6, 7, reason="a single rank takes plain steps"),
+    pytest.mark.sampled_by_file,
 ]
 LATE = "gossip:delay=true,tolerance=0.05"
 Script = partial(gossip_scripts.Script, algorithm=LATE)
@@ -52,6 +53,7 @@ def check_against_reference(script, name, steps, **options):
     torch.testing.assert_close(script.common().double(), common, rtol=0, atol=atol)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("early")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("clip", [None, 0.3])
@@ -90,6 +92,7 @@ def test_ranks_round_as_the_simulator_does(name):
     assert (script.train(range(6)) - flat(sim.stack.replica(hvd.rank()))).norm() < 0.02 * path
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("compression", ["auto", "int4", "bf16"])
 def test_blocking_steps_are_those_of_the_mean(name, compression):
@@ -138,6 +141,7 @@ def test_a_late_step_and_its_clipping_wait_for_no_rank_and_leave_the_gradient_al
     check_against_reference(script, "adamw", 6, clip=0.01)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("way", ["closure", "scaler", "accumulation", "synchronize", "read", "gradients in place"])
 def test_other_ways_to_step_give_the_same_model(way):
@@ -213,6 +217,7 @@ def test_hooks_and_the_scheduler_see_one_step(is_tensor, recwarn):
     check_against_reference(script, "sgd", 8, rate=lambda step: 0.05 * 0.8**step)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("action", ["evaluate the common model", "forward on rank 0", "save on rank 0"])
 def test_what_a_script_does_between_steps_changes_nothing(action):
@@ -228,6 +233,7 @@ def test_what_a_script_does_between_steps_changes_nothing(action):
     check_against_reference(script, "adamw", 10)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("writers", ["all", "the last rank"])
 @pytest.mark.parametrize("when", ["between steps", "after the backward pass", "in a hook"])
@@ -342,8 +348,8 @@ def test_an_overflow_never_reaches_the_common_state(compression, overflows):
     assert script.optimizer.state[script.model[0].weight]["step"] == (7 if overflows == "everywhere" else 9)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.usefixtures("early")
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -364,6 +370,7 @@ def test_a_resumed_script_is_equal_bit_for_bit(nodes, dtype, name, monkeypatch):
         assert torch.equal(script.train(range(stop, stop + 4)), values[stop + 3]), stop
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0", "saved while averaged"])
 @pytest.mark.parametrize("steps_before", [0, 5])
@@ -397,6 +404,7 @@ def test_a_job_that_blocks_continues_from_the_common_model():
     assert torch.equal(script.train([8]), first.common())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("compression", ["none", "int4"])
 def test_ranks_with_less_data_join(compression):
@@ -430,6 +438,7 @@ def test_a_change_of_the_parameters_or_the_graph_keeps_the_late_mean(change):
     torch.testing.assert_close(script.train(range(7, 10)), twin.common())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("kind", ["cosine", "one cycle"])
 def test_late_steps_go_on_with_one_schedule_after_a_rank_has_joined(kind):
@@ -477,6 +486,7 @@ def test_a_copy_of_the_model_and_shutting_down_need_no_late_mean():
     assert script.optimizer.state_dict()["state"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("delay", [0, 2])
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
 def test_diloco_with_four_bits_equals_the_simulator(delay, transport):

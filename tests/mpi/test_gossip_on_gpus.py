@@ -17,6 +17,8 @@ from hvd_gossip.algorithms import look_ahead
 from hvd_gossip.graphs.analysis import methods
 from hvd_gossip.mean_gradients import buckets
 
+pytestmark = pytest.mark.sampled_by_file
+
 TENSORS, LENGTH = 8, 1024
 PARAMETERS = TENSORS * LENGTH
 
@@ -42,6 +44,7 @@ def costs_of_a_step(costs, wrap):
     return SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, copies=copies, optimizer=optimizer)
 
 
+@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, 8, reason="one rank sends nothing")
 @pytest.mark.parametrize("nodes", ["two", "one for each rank"])
@@ -69,6 +72,7 @@ def test_the_costs_of_a_late_step(here, nodes, monkeypatch):
     assert ours.copies - plain.copies <= 3.4 + 2.7 / here.size
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
 @pytest.mark.parametrize("compression", ["none", "int4"])
@@ -98,6 +102,7 @@ def test_late_steps_obey_nccl(here, kind, compression, monkeypatch):
     assert (on_gpu - expected).norm() < (0.1 if compression == "int4" else 1e-5) * expected.norm()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
 def test_a_graph_with_allreduces_step_sizes_obeys_nccl(here, kind, monkeypatch):

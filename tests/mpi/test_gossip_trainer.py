@@ -142,6 +142,7 @@ def test_steps_make_no_collective_calls_of_torch():
     assert counts[0] == counts[1]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("gossip", [LATE, {"algorithm": "local_sgd:period=3"}], ids=str)
 def test_checkpoints_hold_the_model_that_was_evaluated_and_resume(gossip):
     # transformers 4 would load the optimizer to accelerate's device "cpu:0", which PyTorch refuses.

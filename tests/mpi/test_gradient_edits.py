@@ -80,7 +80,7 @@ SAME = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(29)
 @pytest.mark.parametrize("name", SAME)
 def test_the_same_edit_on_all_ranks_gives_the_result_of_one_process(options, name):
     def edit(script, step):
@@ -101,7 +101,7 @@ UNEVEN = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("name", UNEVEN)
 def test_an_edit_on_one_rank_is_refused_at_once(options, name):
     edit = from_step(0, UNEVEN[name])
@@ -111,6 +111,7 @@ def test_an_edit_on_one_rank_is_refused_at_once(options, name):
     assert_refused(script, LATE, edit)
 
 
+@pytest.mark.sampled(10, shift=2)
 @pytest.mark.parametrize("through_data", [False, True])
 def test_edits_that_only_values_tell_apart_are_refused_when_the_replicas_are_compared(options, through_data):
     def edit(parameter):
@@ -140,6 +141,7 @@ def test_a_rank_edits_its_own_gradient_before_the_passes_are_complete(initialize
     torch.testing.assert_close(script.values(), hvd.allreduce(own.values()))
 
 
+@pytest.mark.sampled(5)
 def test_a_rank_that_has_joined_accepts_a_factor(options):
     def has_data(step, rank):
         return rank > 0 or step < 2
@@ -215,6 +217,7 @@ def test_sparse_gradients_may_be_scaled_and_made_dense(initialized):
         assert table.weight.grad.to_dense().sum() == pytest.approx(1)
 
 
+@pytest.mark.sampled(10, shift=6)
 @pytest.mark.parametrize("name", ["clamped", "clamped through data"])
 def test_hooks_of_the_backward_pass_act_on_each_ranks_own_gradient(options, name):
     script, own = Script(**options), Script(**options, backward_passes_per_step=2)

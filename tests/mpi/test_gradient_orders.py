@@ -15,6 +15,8 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.comm.transport import horovod as transport
 
+pytestmark = pytest.mark.sampled_by_file
+
 # "finish" is a step inside skip_synchronize.
 ORDERS = [
     "backward backward step",
@@ -103,6 +105,7 @@ def allreduce_script(**options):
     return Script(hvd, algorithm="allreduce", allreduce_backend="mpi", **options)
 
 
+@pytest.mark.sampled(5, shift=1)
 @on_few_ranks
 @pytest.mark.parametrize("op", ["Average", "Sum"])
 @pytest.mark.parametrize("order", ORDERS)
@@ -123,6 +126,7 @@ def test_an_overflow_on_one_rank_gives_the_parameters_and_scales_of_horovod(horo
     assert ours[1] == [32, 32, 64, 32]
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_default_gives_the_parameters_of_allreduce(here, order):
     with warnings.catch_warnings():
@@ -131,6 +135,7 @@ def test_the_default_gives_the_parameters_of_allreduce(here, order):
     torch.testing.assert_close(Script(hvd).run(order), expected)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("order", SCALED_ORDERS)
 def test_the_default_gives_the_parameters_and_scales_of_allreduce_after_an_overflow(here, order):
     options = {"scaled": True, "overflows": (0, 3)}

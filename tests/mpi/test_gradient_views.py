@@ -11,7 +11,7 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets, reducer
 
-pytestmark = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
+pytestmark = [pytest.mark.ranks(2, 4, reason="one rank sends nothing"), pytest.mark.sampled_by_file]
 LENGTHS = [192, 48, 720, 64]
 
 
@@ -50,6 +50,7 @@ def mean_at(step):
     return step + (hvd.size() - 1) / 2
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("options", [{}, {"compression": "int4"}, {"compression": "int4", "op": hvd.Sum}], ids=str)
 @pytest.mark.parametrize("part", [1.0, 0.5], ids=["one bucket", "a block is shared"])
 def test_views_change_no_bit(device, options, part, monkeypatch):
@@ -72,6 +73,7 @@ def test_views_change_no_bit(device, options, part, monkeypatch):
     assert torch.equal(*results)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("keep", [lambda gradient: gradient, lambda gradient: gradient[:5]], ids=["tensor", "view"])
 def test_a_kept_gradient_is_not_overwritten_and_only_the_first_keeps_a_bucket(device, keep):
     script = Script(device)

@@ -10,7 +10,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, get_total_norm
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.feedback import clipping
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 LIMIT = 0.05
 
 
@@ -110,6 +110,7 @@ def test_each_sample_is_clipped_to_the_limit(way, clip, norm_type):
     assert norms[1:] == pytest.approx([LIMIT] * 8, rel=1e-4)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize("unused", ["sgd", "adamw"])
 def test_an_unused_newer_optimizer_changes_nothing(unused, passes):
@@ -138,6 +139,7 @@ def test_optimizers_that_take_turns_apply_the_common_factor_once():
     torch.testing.assert_close(train(model, [wrap(model), wrap(model)] * 3), expected)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("own_steps", [0, 2])
 @pytest.mark.parametrize("way", ["by layer", "reversed", "together", "by tensor"])
 def test_a_rank_may_join_while_others_clip_for_two_optimizers(way, own_steps):

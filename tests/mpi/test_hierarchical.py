@@ -38,6 +38,7 @@ def dense(topology: Topology, sizes: list[int]) -> np.ndarray:
     return topology.matrix().toarray()[groups][:, groups] / np.array(sizes)[groups]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("graph", ["ring", "complete", "random_ring"])
 def test_equals_the_dense_product(here, monkeypatch, graph, dtype):

@@ -14,6 +14,8 @@ from hvd_gossip.comm.collectives import process_set
 from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.collectives.step_requests import StepRequests
 
+pytestmark = pytest.mark.sampled_by_file
+
 GRAPHS = ["ring", "complete", "one_peer_exponential"]
 
 
@@ -34,6 +36,7 @@ def trained(here, batches: list[int], joins: bool, **options) -> tuple[torch.Ten
     return x.detach().clone(), optimizer.gossip.step_count, last
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("batches", [[5, 9, 7, 2], [6, 0, 1, 1], [3, 3, 3, 3]])
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_the_result_is_that_of_steps_without_gradients(here, graph, batches):
@@ -54,6 +57,7 @@ def test_ranks_that_have_joined_send_single_messages(here, options):
         assert torch.equal(trained(here, batches, True, **options)[0], trained(here, batches, False, **options)[0])
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("has_thread", [True, False])
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_requests_may_arrive_late(here, graph, has_thread, monkeypatch):
@@ -100,6 +104,7 @@ def test_the_rank_with_the_most_batches_is_the_last_whatever_the_clocks_say(here
     assert last == here.size - 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [{}, {"compression": "int4"}, *({"algorithm": "allreduce", "allreduce_backend": name} for name in ("mpi", "gloo"))],

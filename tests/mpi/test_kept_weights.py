@@ -10,7 +10,7 @@ from torch import nn
 
 from hvd_gossip import torch as hvd
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 
 
 class AttributeMasterSGD(torch.optim.Optimizer):
@@ -41,6 +41,7 @@ def fit(kind, way, dtype=torch.float64):
     return torch.cat([p.detach().flatten().double() for p in model.parameters()])
 
 
+@pytest.mark.sampled(7, shift=1)
 @pytest.mark.parametrize("way", ["dpsgd", "overlap", "dpsgd:order=awc", "delayed", "diloco:period=5"])
 @pytest.mark.parametrize("kind", [MasterSGD, AttributeMasterSGD, DualAveraging])
 def test_weights_that_an_optimizer_keeps_follow_the_averages(here, kind, way):
@@ -51,6 +52,7 @@ def test_a_schedule_free_optimizer_trains_the_model_of_allreduce(here):
     torch.testing.assert_close(fit(ScheduleFree, "local_sgd:period=1"), fit(ScheduleFree, "allreduce"))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", [ScheduleFree, MasterSGD, DualAveraging])
 @pytest.mark.parametrize("way", ["dpsgd", "local_sgd:period=7"])
 def test_all_ranks_resume_from_the_mean_of_the_weights_that_an_optimizer_keeps(here, kind, way):
@@ -150,6 +152,7 @@ class KahanSGD(torch.optim.Optimizer):
             self.state[p]["rest"] = (exact - p.float()).to(p.dtype)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("way", ["gossip", "complete", "adpsgd", "fit_to_link", "gradient_tracking", PLAIN_DILOCO])
 def test_the_average_keeps_small_updates_in_bfloat16(here, way):
     model = line(1.0, 256, torch.bfloat16)

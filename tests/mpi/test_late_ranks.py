@@ -80,6 +80,7 @@ class Script:
         return self.model.weight.detach().clone()
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("transport", "options"),
     [

@@ -13,7 +13,7 @@ from hvd_gossip import torch as hvd
 
 from .test_sharded import network, values, whole
 
-pytestmark = needs("lightning")
+pytestmark = [needs("lightning"), pytest.mark.sampled_by_file]
 
 
 @pytest.fixture
@@ -113,6 +113,7 @@ def fit_line(algorithm, precision, slopes, manual=False, **options):
     return model.w.item(), seen, trainer
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("precision", ["32-true", "bf16-mixed", "16-mixed"])
 @pytest.mark.parametrize("algorithm", ["allreduce", "auto", "gossip", "dpsgd", "gradient_tracking"])
 def test_clipping_and_hooks_get_the_mean_gradient_where_ranks_step_with_it(here, algorithm, precision):
@@ -182,6 +183,7 @@ def fit_slope(algorithm, callbacks, loader=None, checkpoint=None, **options):
     return model
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip", "adpsgd", "local_sgd:period=3"])
 def test_weights_that_a_callback_swaps_in_for_validation_do_not_replace_the_trained_ones(here, algorithm):
     from lightning.pytorch import Callback
@@ -220,6 +222,7 @@ def test_resuming_keeps_the_outer_momentum(here, folder):
     assert resumed.weight.item() == pytest.approx(fit_slope("diloco:period=4", []).weight.item())
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip", "allreduce"])
 def test_streams_may_have_different_lengths(here, algorithm):
     if algorithm == "allreduce":

@@ -76,6 +76,7 @@ def set_up_again(trainer, model):
 STEPS = [(-step, -step) for step in (1, 2, 3, 4)]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("action", [replace, set_up_again])
 @pytest.mark.parametrize("gossip", [{}, {"graph": "ada"}], ids=str)
 def test_a_callback_may_replace_the_optimizer(gossip, action):

@@ -16,7 +16,7 @@ from hvd_gossip.mean_gradients import buckets, exchange, reducer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 several_ranks = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 NODES = {"own": [0, 1, 2, 3], "pairs": [0, 0, 2, 2], "uneven": [0, 1, 1, 1], "mixed": [0, 1, 0, 1]}
 
@@ -56,6 +56,7 @@ def mean_errors(steps=4, dtype=torch.float32, **options):
     return errors, optimizer
 
 
+@pytest.mark.sampled(3)
 @several_ranks
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
 @pytest.mark.parametrize(
@@ -74,6 +75,7 @@ def test_each_format_has_its_precision(compression, low, high, transport):
     assert optimizer.gossip.bits == (4 if compression == "int4" else None)
 
 
+@pytest.mark.sampled(2)
 @several_ranks
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64, torch.complex64], ids=str)
 @pytest.mark.parametrize("compression", ["auto", hvd.Compression.int4], ids=["exact", "int4"])
@@ -189,6 +191,7 @@ def test_overlap_changes_no_bit(monkeypatch):
     assert torch.equal(Script(compression="int4").train(range(6)), overlapped)
 
 
+@pytest.mark.sampled(6)
 @several_ranks
 @pytest.mark.parametrize("edited_layer", [None, 0, 4])
 @pytest.mark.parametrize("loses_sizes", [False, True])
@@ -220,6 +223,7 @@ def test_a_large_first_layer_travels_without_a_copy_and_with_the_same_bits(edite
     assert any(view is not None for view in views)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("name", ["own", "pairs"])
 @pytest.mark.parametrize("source", ["own", "rank 0", "broadcast", "only rank 0"])
 def test_resuming(name, source, monkeypatch):
@@ -285,6 +289,7 @@ def test_sizes_of_different_steps_are_not_used_together():
     assert_equal_on_all_ranks(script.model[0].weight.grad)
 
 
+@pytest.mark.sampled(4)
 @several_ranks
 @pytest.mark.parametrize("transport", ["nccl", "mpi"])
 @pytest.mark.parametrize("compression", ["auto", "int4"])
@@ -346,6 +351,7 @@ def test_the_first_line_says_why_one_node_takes_no_4_bits(compression, monkeypat
     assert sum("exactly, since all ranks are on one node" in line for line in lines) == is_told
 
 
+@pytest.mark.sampled(4)
 @several_ranks
 @pytest.mark.parametrize("kind", [torch.optim.LBFGS, type("Subclass", (torch.optim.LBFGS,), {})])
 @pytest.mark.parametrize("compression", ["auto", "int4"])

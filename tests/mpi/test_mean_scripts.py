@@ -14,7 +14,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_no
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(6)
 
@@ -53,6 +53,7 @@ def train_without_last_rank(alone, bad_step):
         alone.optimizer.step()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("reset", ["optimizer", "model", "in place"])
 def test_a_local_pass_on_one_rank_changes_no_bit(script, compression, reset):
     for step in STEPS:
@@ -65,6 +66,7 @@ def test_a_local_pass_on_one_rank_changes_no_bit(script, compression, reset):
     assert torch.equal(script.values(), Script(compression=compression).train(STEPS))
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("ranks", ["one", "all"])
 @pytest.mark.parametrize("then", ["shutdown", "freezing", "new optimizer", "set_graph", "averaged"])
 def test_a_backward_pass_needs_no_step(ranks, then, monkeypatch):
@@ -133,6 +135,7 @@ EDITS = {
 }
 
 
+@pytest.mark.sampled(3)
 @several_ranks
 @pytest.mark.parametrize("name", EDITS)
 def test_a_rank_may_discard_its_batch_by_resetting_its_local_gradients(script, alone, compression, name):
@@ -158,6 +161,7 @@ CLIPS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", CLIPS)
 def test_clipping_acts_on_the_mean(script, alone, name, compression, recwarn):
     def clip(script, step):
@@ -225,6 +229,7 @@ def test_all_ranks_may_skip_a_step_with_a_bad_norm(script, alone, compression):
     assert_trained_alike(script, alone, compression)
 
 
+@pytest.mark.sampled(2)
 @several_ranks
 @pytest.mark.filterwarnings("ignore:rank .* has skipped")
 @pytest.mark.parametrize("meeting", ["join", "averaged"])
@@ -248,6 +253,7 @@ def test_a_rank_that_skips_a_step_catches_up(script, alone, compression, meeting
     assert_trained_alike(script, alone, compression)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["plain", "clipping", "scaler", "scaler and clipping"])
 def test_a_rank_that_has_joined_follows_the_others(script, alone, compression, way):
     def has_data(step, rank):
@@ -298,6 +304,7 @@ def test_learning_rates_that_differ_give_way_to_that_of_rank_0(script, alone, co
     assert sum("different learning rates" in str(warning.message) for warning in recwarn) == (hvd.rank() == 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("clips", [False, True])
 @pytest.mark.parametrize("bad_step", [0, 3])
 def test_all_ranks_skip_an_overflow_and_keep_one_scale(script, alone, compression, clips, bad_step, recwarn):
@@ -321,6 +328,7 @@ def test_all_ranks_skip_an_overflow_and_keep_one_scale(script, alone, compressio
         assert script.optimizer.gossip.traffic.bytes <= 1.1 * plain.optimizer.gossip.traffic.bytes
 
 
+@pytest.mark.sampled(2)
 @several_ranks
 @pytest.mark.parametrize("writer", [0, -1])
 @pytest.mark.parametrize("way", ["counted", "data"])
@@ -390,6 +398,7 @@ class Chain(torch.nn.Sequential):
         return inputs
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, reason="compiling takes long")
 @pytest.mark.filterwarnings("ignore:The .grad attribute")
 @pytest.mark.parametrize("compiles_blocks", [True, False])

@@ -31,7 +31,7 @@ from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.torch.engine.mean import engine
 
-pytestmark = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
+pytestmark = [pytest.mark.ranks(2, 4, reason="one rank sends nothing"), pytest.mark.sampled_by_file]
 BUCKETS = 12
 BUCKET_LENGTH = 4 * 16 * 64
 """Four ranks own equal slices of whole aligned units."""
@@ -93,6 +93,7 @@ def costs_of_a_step(costs, wrap):
     )
 
 
+@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("per_node", [1, 2])
 @pytest.mark.timeout(300)
@@ -122,6 +123,7 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     assert kept / PARAMETERS == pytest.approx((4 + 2 / nodes) / per_node)
 
 
+@pytest.mark.exhaustive
 def test_the_costs_of_a_step_of_the_baseline(here, cuda, monkeypatch):
     monkeypatch.setattr(allreduce, "horovod_sums_on_gpus", lambda: False)
     monkeypatch.setattr(baseline, "THREAD_PART", 0.99 / BUCKETS)
@@ -319,6 +321,8 @@ def test_the_traffic_of_bfloat16_gradients_is_what_nccl_gets(here, cuda, compres
     assert optimizer.gossip.traffic.bytes == pytest.approx(2 * (1 - 1 / here.size) * width * len(weights), abs=2 * 100)
 
 
+@pytest.mark.two_ranks_suffice
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 @pytest.mark.parametrize("compression", ["auto", "none"])
 def test_the_payoff_is_reported_once_and_changes_nothing(here, cuda, device, compression, monkeypatch):
@@ -338,6 +342,7 @@ def test_the_payoff_is_reported_once_and_changes_nothing(here, cuda, device, com
     assert [other in line for line in lines] == [True] * (here.rank == 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("scale", [1, 2])
 def test_a_state_with_short_buckets_resumes_exactly(cuda, scale, monkeypatch):
     monkeypatch.setattr(reducer, "scale_for", lambda *_: scale)
@@ -368,7 +373,7 @@ HABITS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 @pytest.mark.parametrize("habit", HABITS)
 def test_the_host_never_waits_for_the_gpu(cuda, habit, compression):
@@ -399,6 +404,7 @@ EDITS = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.two_ranks_suffice
 def test_a_rare_edit_on_one_rank_is_noticed_when_the_replicas_are_compared(cuda, name):
@@ -411,6 +417,7 @@ def test_a_rare_edit_on_one_rank_is_noticed_when_the_replicas_are_compared(cuda,
         script.train(range(5), edit)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("name", "last_step"), [("in place", 5), ("removed", 5), ("data", 8)])
 @pytest.mark.two_ranks_suffice
 def test_an_edit_after_clipping_is_noticed_at_once_if_pytorch_counts_it(cuda, name, last_step):
@@ -445,6 +452,7 @@ def test_reading_a_norm_between_passes_changes_no_bit(cuda):
     assert torch.equal(result, expected)
 
 
+@pytest.mark.exhaustive
 def test_a_write_that_changes_nothing_keeps_the_overlap(cuda):
     def unscale_by_one(script, step):
         torch._foreach_mul_([p.grad for p in script.model.parameters()], 1.0)
@@ -544,6 +552,7 @@ def add_sums(script, group, other):
     return pending
 
 
+@pytest.mark.sampled(5, shift=3)
 @pytest.mark.parametrize("keeps_order", [True, False], ids=["ordered", "unordered"])
 @pytest.mark.parametrize("other", ["fsdp", "all_reduce", "optimizer"])
 @pytest.mark.parametrize("method", METHODS)
@@ -575,6 +584,7 @@ def test_other_communicators_cannot_deadlock(here, cuda, method, other, keeps_or
     monkeypatch.setattr(dist, "is_initialized", lambda: False)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("compression", ["none", "int4"])
 @pytest.mark.parametrize("event", ["nothing", "no batch", "join", "unused layer", "failed pass", "undeclared passes"])
 def test_hooks_launch_the_buckets_beside_another_communicator(here, cuda, compression, event, monkeypatch):

@@ -12,6 +12,8 @@ from hvd_gossip.train.export import export
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records import log
 
+pytestmark = pytest.mark.sampled_by_file
+
 ZOO = [
     "FrozenNorm+frozen+Tied+dropout+SharedNorm+TrainingOnlyNorm+InPlace",
     "Reassigned+Conditional+norm+Teacher+ExtraState+Cache",
@@ -50,6 +52,7 @@ def losses(folder):
     ]
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("name", ZOO)
 def test_a_model_trains_as_in_plain_pytorch(here, folder, name):
     skip_without_libraries(name)

@@ -8,7 +8,7 @@ from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 
 CORRECTED = "dpsgd:correct_momentum=true"
 METHODS = [
@@ -19,6 +19,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(("name", "spec"), METHODS)
 @pytest.mark.parametrize("graph", ["random_ring", "one_peer_exponential"])
 def test_ranks_equal_the_simulator_and_overlap_changes_no_bit(name, spec, graph):
@@ -36,6 +37,7 @@ def test_ranks_equal_the_simulator_and_overlap_changes_no_bit(name, spec, graph)
         assert torch.equal(flat(script.model), values)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(("name", "spec"), METHODS)
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_resumed_script_is_equal_bit_for_bit(name, spec, overlap):

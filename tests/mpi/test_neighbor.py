@@ -43,6 +43,7 @@ def reference(topology, values: torch.Tensor, rank: int) -> torch.Tensor:
     return weights @ values.to(wide)
 
 
+@pytest.mark.sampled(3, shift=2)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_equals_the_dense_product(here, graph, dtype):
@@ -60,6 +61,7 @@ def test_equals_the_dense_product(here, graph, dtype):
             assert error <= tolerance.get(dtype, 1e-6) * scale * (1 + 1e-3)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.skipif(compiled_mean.library() is None, reason="the package was installed without a compiler")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_a_rank_and_the_simulator_round_alike(here, dtype):

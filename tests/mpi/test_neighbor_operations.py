@@ -166,6 +166,7 @@ def test_an_edge_that_one_end_does_not_name_is_told_on_every_rank(here):
 EDGES = {"self_weight": 1.0, "src_weights": {}}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -11,7 +11,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_no
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(4)
 PASSES = 3
@@ -62,6 +62,7 @@ READS = {
 ENDS = {"step": nothing, "clip": clip, "synchronize": lambda script: (script.optimizer.synchronize(), clip(script))}
 
 
+@pytest.mark.sampled(10, shift=2)
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("declared", [1, 2, PASSES])
@@ -73,6 +74,7 @@ def test_reading_a_norm_changes_no_bit(read, end, declared, op, compression):
     assert torch.equal(accumulate(Script(**options), READS[read], ENDS[end]), expected)
 
 
+@pytest.mark.sampled(6)
 @several_ranks
 @pytest.mark.parametrize("event", ["join", "discard", "discard by model", "freezing", "scaler", "autograd.grad"])
 def test_reading_a_norm_changes_no_bit_in_an_irregular_step(event):
@@ -160,6 +162,7 @@ def clip_per_sample(script, function, reset):
         script.optimizer.step()
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("function", [clip, clip_with_norm])
 @pytest.mark.parametrize("reset", ["optimizer", "model", "in place"])
 def test_clipping_per_sample_is_right_or_refused(function, reset):

@@ -12,6 +12,8 @@ from torch import nn
 
 from hvd_gossip import torch as hvd
 
+pytestmark = pytest.mark.sampled_by_file
+
 ALGORITHMS = [("dpsgd", "ring"), ("dpsgd", "complete"), ("dpsgd:order=awc", "exponential"), ("allreduce", "ring")]
 OPTIMIZERS = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.05),
@@ -66,6 +68,7 @@ def parameters_equal(one: nn.Module, other: nn.Module, exact: bool) -> None:
             torch.testing.assert_close(a, b, atol=2e-4, rtol=1e-3, msg=lambda text, name=name: f"{name}: {text}")
 
 
+@pytest.mark.sampled(7, shift=1)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize(("algorithm", "graph"), ALGORITHMS)
 def test_equal_data_everywhere_is_plain_training(here, algorithm, graph, optimizer):
@@ -82,6 +85,7 @@ def test_equal_data_everywhere_is_plain_training(here, algorithm, graph, optimiz
     parameters_equal(plain, ours, exact=here.size == 1)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("algorithm", "graph"), ALGORITHMS)
 def test_saved_and_resumed_it_goes_on_bit_for_bit(here, algorithm, graph):
     def fresh():
@@ -170,6 +174,7 @@ def test_gradient_scaler_skips_the_update_and_still_averages(here, algorithm, gr
         assert hvd.consensus_distance(module) < 1e-5
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("unscale", [False, True])
 @pytest.mark.parametrize(("algorithm", "graph"), ALGORITHMS)
 def test_gradient_scaler_without_overflow_changes_nothing(here, algorithm, graph, unscale):
@@ -433,6 +438,7 @@ def test_what_a_graph_does_to_the_mean_is_told_by_rank_0_alone(here):
     assert len(told) == (2 if here.size > 2 and here.rank == 0 else 0)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("options", [{}, {"algorithm": "gossip"}, {"graph": "ring"}], ids=str)
 @pytest.mark.parametrize("has_scheduler", [False, True])
 def test_a_step_that_is_set_on_the_instance_acts_like_a_hook(here, options, has_scheduler):

@@ -43,6 +43,7 @@ def flat(state) -> list:
     return [state.to_dense().tolist() if isinstance(state, torch.Tensor) else state]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("distributed", [False, True])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_state_that_only_the_root_has(here, name, distributed):

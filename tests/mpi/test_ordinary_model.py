@@ -19,6 +19,8 @@ from hvd_gossip.comm.asynchronous import exchange
 from hvd_gossip.comm.transport import binding
 from hvd_gossip.graphs import schedule
 
+pytestmark = pytest.mark.sampled_by_file
+
 
 @pytest.fixture(params=["shared", "messages"])
 def path(request, monkeypatch):
@@ -50,6 +52,7 @@ def mean(model):
         return model.weight.mean().item()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "d2", "choco", "delay_by_one", "delayed", "dasgd", "adpsgd"])
 def test_a_write_of_one_rank_moves_the_mean_once(here, path, algorithm):
     optimizer = distribute(model := line(), algorithm=algorithm)
@@ -68,6 +71,7 @@ def test_a_write_of_any_rank_counts_in_an_asynchronous_group(here):
     assert mean(model) == pytest.approx(1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["d2", "delay_by_one", "delayed", "dasgd:xi=1", "adpsgd"])
 def test_regular_writes_add_to_the_updates(here, algorithm):
     optimizer, means = distribute(model := line(here.rank), lr=1.0, algorithm=algorithm), []
@@ -125,6 +129,7 @@ def test_a_state_that_is_saved_after_a_write_resumes_bit_for_bit(here, algorithm
     assert torch.equal(model.weight, other.weight)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [{}, {"overlap": True}, {"overlap": True, "algorithm": "dpsgd:order=awc"}], ids=str)
 def test_two_optimizers_take_turns_on_one_model(here, path, options):
     model = line(here.rank)
@@ -167,6 +172,7 @@ def test_overlap_gives_way_to_a_kept_tensor_and_says_so(here, recwarn):
     assert here.size == 1 or "do not overlap" in str(recwarn.pop(RuntimeWarning).message)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("overlap", [False, True])
 def test_set_graph_holds_from_the_next_step_on(here, path, overlap):
     optimizer, values = distribute(model := line(here.rank**2), overlap=overlap), np.arange(here.size) ** 2
@@ -180,6 +186,7 @@ def test_set_graph_holds_from_the_next_step_on(here, path, overlap):
         assert (model.weight.item(), model.weight.data_ptr()) == (pytest.approx(values[here.rank]), address)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["d2", "choco", "push_sum", "adpsgd", "a2cid2"])
 def test_methods_with_a_state_reach_the_mean_on_a_new_graph(here, algorithm):
     optimizer = distribute(model := line(here.rank**2), algorithm=algorithm)
@@ -191,6 +198,7 @@ def test_methods_with_a_state_reach_the_mean_on_a_new_graph(here, algorithm):
         assert model.weight.item() == pytest.approx(np.mean(np.arange(here.size) ** 2))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.filterwarnings("ignore:.*use of fork")
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_forked_child_has_parameters_of_its_own(here, path, overlap):
@@ -208,6 +216,7 @@ def test_a_forked_child_has_parameters_of_its_own(here, path, overlap):
     os.close(reader), os.close(writer)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     "options",
     [{"overlap": True}, {"algorithm": "d2"}, {"algorithm": "adpsgd:staleness=3"}, {"group_size": "node"}],
@@ -248,6 +257,7 @@ def test_gradients_are_exchanged_after_a_model_had_another_dtype(here):
     assert model.weight.item() == pytest.approx(1 + (here.size - 1) / 2)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["gradient_tracking", "d2", "delay_by_one", "delayed", "dasgd:period=2"])
 def test_a_state_that_is_saved_right_after_freezing_goes_on_as_the_original(here, algorithm):
     torch.manual_seed(here.rank)

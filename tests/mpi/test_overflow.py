@@ -45,6 +45,7 @@ def spoil(here, optimizer, scaled: bool, everyone: bool) -> None:
             parameter.grad = None
 
 
+@pytest.mark.sampled(9, shift=8)
 @pytest.mark.parametrize("entry", ENTRIES)
 @pytest.mark.filterwarnings("ignore:The gradients were changed before")
 def test_an_overflow_on_one_rank_is_a_step_without_a_gradient_there(here, entry):

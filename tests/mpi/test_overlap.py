@@ -57,6 +57,7 @@ def step(module, optimizer, seed):
     optimizer.step()
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("algorithm", "parts"), WAYS)
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.filterwarnings("ignore:.*Ada needs at least 4 replicas")
@@ -72,7 +73,7 @@ def test_the_trajectory_is_the_same_to_the_last_bit(here, path, algorithm, graph
     assert distances[0] == distances[1]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(14, shift=3)
 @pytest.mark.parametrize(("algorithm", "parts"), WAYS)
 def test_what_people_do_around_a_step(here, path, algorithm, parts):
     """Evaluation, accumulation, averaged models, and a state that is loaded, in the midst of exchanges."""
@@ -260,6 +261,7 @@ def memory() -> int:
     return 1024 * int(Path("/proc/self/status").read_text().split("VmRSS:")[1].split()[0])
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.filterwarnings("ignore:.*send messages instead")
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("graph", ["ring", "complete"])

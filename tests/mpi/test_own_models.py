@@ -21,6 +21,8 @@ from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records import log
 from hvd_gossip.train.records.checkpoint import read_files
 
+pytestmark = pytest.mark.sampled_by_file
+
 TASK = """
 import collections, torch
 from torch import nn
@@ -113,6 +115,7 @@ def test_an_average_and_a_probe_leave_no_trace_in_a_stateful_model(here):
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "allreduce"])
 def test_a_run_goes_on_after_an_overflow_in_a_forward_pass(here, trainer, algorithm):
     options = {"algorithm": algorithm, "allreduce_backend": "mpi", "precision": "fp16", "merge": False}
@@ -161,6 +164,7 @@ def test_all_ranks_refuse_a_model_that_no_longer_fits(trainer):
         trainer("own", more="new=nn.Linear(4, 4), ").run()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.two_ranks_suffice
 @pytest.mark.parametrize("name", ["Reassigned+Teacher+norm+WarmUp", "two inputs"])
 def test_a_gpu_gives_the_model_of_a_cpu(here, folder, monkeypatch, name):

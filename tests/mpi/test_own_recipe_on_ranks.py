@@ -14,6 +14,8 @@ from hvd_gossip.train import run
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.train.records import log
 
+pytestmark = pytest.mark.sampled_by_file
+
 PLAIN = "adamw,linear,all"
 RING = {"algorithm": "auto", "graph": "ring"}
 
@@ -30,6 +32,7 @@ def train_in_parts(here, config):
     run.build_trainer(config, here).run()
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("kinds", "options"),
     [
@@ -50,12 +53,14 @@ def test_a_resumed_run_equals_plain_pytorch_on_whole_batches(here, folder, kinds
     assert not RECORDS
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kinds", [PLAIN, "adamw,linear,answers"])
 def test_balanced_batches_accumulate_in_short_epochs(here, folder, kinds):
     train_in_parts(here, config_of(kinds, here.size, folder, {"sharding": "balanced"}))
     torch.testing.assert_close(weights(folder), dict(train_plainly(kinds, here.size)[0]), rtol=0, atol=2e-5)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("kinds", ["adamw,linear,answers", "sgd,linear,ignored"])
 @pytest.mark.parametrize("algorithm", ["allreduce", "mean", "gossip"])
 def test_ranks_train_the_model_of_one_replica_on_the_same_global_batch(here, folder, kinds, algorithm):
@@ -67,6 +72,7 @@ def test_ranks_train_the_model_of_one_replica_on_the_same_global_batch(here, fol
         torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "one"), rtol=0, atol=2e-5)
 
 
+@pytest.mark.sampled(15, shift=5)
 @pytest.mark.parametrize("clip_norm", [0.0, 0.6])
 @pytest.mark.parametrize(
     "kinds",
@@ -92,6 +98,7 @@ def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
     assert on_ranks == pytest.approx(simulated, rel=1e-3)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kinds", ["adamw,linear,ignored", "sgd,linear,ignored"])
 @pytest.mark.parametrize("method", [{"algorithm": "gossip"}, RING], ids=str)
 def test_ranks_equal_the_simulator_if_batches_have_no_labels(here, folder, kinds, method):
@@ -102,6 +109,7 @@ def test_ranks_equal_the_simulator_if_batches_have_no_labels(here, folder, kinds
         torch.testing.assert_close(weights(folder / "ranks"), weights(folder / "simulated"), rtol=0, atol=2e-5)
 
 
+@pytest.mark.exhaustive
 def test_ranks_count_labels_in_the_same_steps_as_the_simulator(here, folder):
     # The run is stopped after the first late steps.
     options = {"algorithm": "gossip:delay=true,tolerance=1", "epochs": 2, "steps_per_epoch": 53}
@@ -115,6 +123,7 @@ def test_ranks_count_labels_in_the_same_steps_as_the_simulator(here, folder):
         assert here.size == 1 or log.read(folder / "ranks/metrics.jsonl")[0]["delayed_part"] > 0
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("optimizer", ["joined", "listed", "delegating"])
 @pytest.mark.parametrize("algorithm", ["allreduce", "gossip"])
 def test_kept_epochs_have_the_moments_of_any_format(here, folder, optimizer, algorithm):
@@ -127,6 +136,7 @@ def test_kept_epochs_have_the_moments_of_any_format(here, folder, optimizer, alg
     torch.testing.assert_close(weights(folder / "new"), dict(train_plainly(kinds, here.size)[0]), rtol=0, atol=2e-5)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("sharding", ["static", "dynamic"])
 def test_asynchronous_ranks_follow_the_schedule(here, folder, sharding):
     config = config_of(PLAIN, here.size, folder, {"sharding": sharding}, algorithm="adpsgd", log_every=2)
@@ -137,6 +147,7 @@ def test_asynchronous_ranks_follow_the_schedule(here, folder, sharding):
     assert records[-1]["loss"] < records[0]["loss"]
 
 
+@pytest.mark.exhaustive
 def test_the_records_of_steps_do_not_make_the_host_wait_for_a_gpu(here, folder, monkeypatch):
     monkeypatch.setattr(staging, "cuda_aware", lambda: False)
     # The trainer looks at the loss about once a second.

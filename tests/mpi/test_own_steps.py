@@ -21,6 +21,8 @@ from hvd_gossip.train.records.checkpoint import complete_checkpoints
 
 from .test_extending import batches, loss, new_model, sgd
 
+pytestmark = pytest.mark.sampled_by_file
+
 TASK = Path(__file__).parents[1] / "released/small_0c97a42/small.py"
 
 
@@ -38,6 +40,7 @@ def train(model, optimizer, steps):
         optimizer.step()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", [None, 7])
 def test_ranks_draw_the_numbers_of_the_simulator(here, seed):
     simulator = Simulator(new_model(), here.size, sgd, loss, graph="ring", algorithm=Drawing(), seed=seed or 0)
@@ -88,6 +91,7 @@ def check_models(folder):
     torch.testing.assert_close(mean.model["3.weight"], torch.load(folder / "merged.pt")["3.weight"])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, reason="a single rank takes plain steps")
 @pytest.mark.parametrize("algorithm", ["attacked:poison=inf", "drawing"])
 def test_a_run_has_the_results_of_its_simulation(here, configure, algorithm):

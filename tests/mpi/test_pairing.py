@@ -49,6 +49,7 @@ def train(model, optimizer, steps):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
+@pytest.mark.sampled(5)
 @SEVERAL
 @pytest.mark.parametrize("method", METHODS)
 def test_orders_that_differ_train_and_resume_as_equal_ones(here, method):
@@ -64,6 +65,7 @@ def test_orders_that_differ_train_and_resume_as_equal_ones(here, method):
     assert all(group["param_names"] == [names[p] for p in group["params"]] for group in optimizer.param_groups)
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("way", ["state_dict", "distributed checkpoint"])
 def test_a_state_of_another_order_reaches_the_parameters_of_its_names(here, method, way):
@@ -94,6 +96,7 @@ def train_with_later_groups(shift, has_names, **options):
     return train(model, optimizer, range(3, 8))
 
 
+@pytest.mark.sampled(5)
 @SEVERAL
 @pytest.mark.parametrize("method", METHODS)
 def test_groups_that_are_added_later_are_paired_or_refused(here, method):

@@ -91,6 +91,7 @@ def train(script, steps, action=None):
     return are_late
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", IRREGULAR)
 def test_a_script_that_is_not_plain_takes_the_steps_of_the_mean_and_is_told_why_once(name, caplog):
     action, cause = IRREGULAR[name]
@@ -102,6 +103,7 @@ def test_a_script_that_is_not_plain_takes_the_steps_of_the_mean_and_is_told_why_
     assert hvd.rank() or (len(lines) == 1 and cause in lines[0])
 
 
+@pytest.mark.sampled(10, shift=1)
 @pytest.mark.parametrize("name", IRREGULAR)
 def test_a_plain_loop_that_ceases_to_be_one_blocks_at_once_and_for_longer_each_time(name):
     script = Script("sgd")

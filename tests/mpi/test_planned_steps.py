@@ -49,6 +49,7 @@ def move_parameters(optimizer):
         parameter.data = parameter.data.clone()
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("move", [replace_state, transpose_state, move_parameters])
 @pytest.mark.parametrize("place", ["between steps", "closure", "pre-hook", "post-hook"])
 @pytest.mark.parametrize("name", OPTIMIZERS)

@@ -106,6 +106,7 @@ def test_under_allreduce_the_effective_rate_is_the_rate_exactly(here, kind):
         assert one.consensus_distance < 1e-12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("algorithm", ["dpsgd:order=atc", "dpsgd:order=awc"])
 @pytest.mark.parametrize("kind", ["batchnorm", "dropout"])

@@ -135,7 +135,7 @@ def addresses(script):
     return [p.data_ptr() for p in script.parameters]
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(53)
 @pytest.mark.usefixtures("own_squares")
 def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     spec, seed, script = case
@@ -161,7 +161,7 @@ def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
         torch.testing.assert_close(got, expected, msg=lambda text: f"{text}\n{[action.__name__ for action in done]}")
 
 
-@pytest.mark.sampled(5, shift=1)
+@pytest.mark.sampled(40)
 def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_written(here, case):
     _, seed, script = case
     draw, seen = random.Random(seed), []
@@ -188,7 +188,7 @@ def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_writt
         assert [p.untyped_storage().nbytes() for p in script.parameters] == [p.nbytes for p in script.parameters]
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(40, shift=1)
 @pytest.mark.filterwarnings("ignore:rank .*not finite")
 @pytest.mark.usefixtures("own_squares")
 def test_wrappers_rollbacks_and_conversions_leave_the_model_that_a_script_gets_alone(here, case):

@@ -68,6 +68,7 @@ def as_objects(model, optimizer):
     return {"model": model, "optimizer": optimizer}
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize(
     ("get", "shards", "kind", "options"),
     [
@@ -108,6 +109,7 @@ def test_an_optimizer_is_restored_after_its_state_was_broadcast(here, folder, ge
     assert options is None or optimizer.gossip.step_count == 7
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("saver", [dcp.save, lambda *args, **options: dcp.async_save(*args, **options).result()])
 def test_all_moments_in_a_checkpoint_of_one_copy_are_the_first_replicas(here, folder, saver):
     """One replica's momentum over another one's second moment can make an update a million times too long."""
@@ -120,6 +122,7 @@ def test_all_moments_in_a_checkpoint_of_one_copy_are_the_first_replicas(here, fo
     torch.testing.assert_close(optimizer.state_dict()["state"], expected, rtol=0, atol=0)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.ranks(2, 4, reason="this needs another layout")
 @pytest.mark.parametrize(("before", "after"), [(2, 1), (2, 4), (2, 0), (0, 2)])
 @pytest.mark.filterwarnings("ignore:The state of algorithm .* is reset, because it was saved with another number")
@@ -142,6 +145,7 @@ def test_another_layout_starts_from_the_mean(here, folder, monkeypatch, before, 
     assert (values(model) - expected[0]).abs().max() < 0.1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, reason="this needs another layout")
 @pytest.mark.parametrize(("before", "after"), [(2, 0), (0, 2)])
 def test_4_bits_go_on_in_another_layout(here, folder, before, after):
@@ -183,6 +187,7 @@ def test_a_state_of_the_algorithm_that_cannot_be_kept_is_reported(here, folder, 
     train(here, model, optimizer, range(3, 6))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("after", [2, 0])
 def test_a_parameter_may_have_a_state_in_one_replica_only_or_be_frozen(here, folder, after):
     def begin(shards):
@@ -207,6 +212,7 @@ def test_a_parameter_may_have_a_state_in_one_replica_only_or_be_frozen(here, fol
     assert not model[0].weight.requires_grad
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("after", [2, 0])
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_what_cannot_be_restored_is_named(here, folder, recwarn, after, algorithm):
@@ -229,6 +235,7 @@ def test_what_cannot_be_restored_is_named(here, folder, recwarn, after, algorith
         assert (text in told) == (here.rank == 0)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.filterwarnings("ignore:The checkpoint lacks")
 @pytest.mark.parametrize("after", [2, 0])
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
@@ -265,6 +272,7 @@ class WithBasis(torch.optim.Adam):
                 state["basis"] = torch.linalg.eigh(parameter.grad @ parameter.grad.T).eigenvectors
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("kind", "averaged", "copied"),
     [

@@ -11,7 +11,7 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_
 
 from hvd_gossip import torch as hvd
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 
 
 def start(way):
@@ -63,6 +63,7 @@ ROUTES = {
 }
 
 
+@pytest.mark.sampled(4, shift=2)
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("stop", [3, 12, 15])
@@ -84,6 +85,7 @@ def test_every_way_to_resume_continues_the_training(here, folder, route, stop, w
     assert type(resumed.param_groups[0]["lr"]) is float
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("route", ROUTES)
 def test_every_way_to_resume_continues_in_4_bits(here, folder, route):
@@ -152,6 +154,7 @@ WRITES = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_that_changes_little_resets_nothing(here, write):
     means = []

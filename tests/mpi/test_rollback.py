@@ -41,6 +41,7 @@ def test_an_asynchronous_exchange_leaves_nan_on_its_rank(here, monkeypatch, way,
         assert model.weight.isnan().all()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "way", ["gossip:delay=true", "delay_by_one", "delayed", "dasgd:period=2", "adpsgd", "fit_to_link"]
 )

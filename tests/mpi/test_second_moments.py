@@ -19,6 +19,8 @@ from hvd_gossip.mixing import packed_means
 from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.sim import Simulator
 
+pytestmark = pytest.mark.sampled_by_file
+
 
 @pytest.fixture(autouse=True)
 def _started():
@@ -43,6 +45,7 @@ def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, m
         assert torch.equal(mean, packed_means.mean_of_packed_rows(few_bits.PackedSquares(rows))[0])
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "kind", [torch.optim.AdamW, partial(torch.optim.Adam, fused=True), torch.optim.RMSprop, torch.optim.Adafactor]
 )
@@ -92,6 +95,7 @@ def tasks(step):
     return inputs, torch.randint(3, (hvd.size(), 1), generator=generator)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("options", [{"graph": "ring"}, {"algorithm": "gossip:delay=true"}], ids=str)
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9, weight_decay=0.1)])
 def test_heads_that_some_ranks_use_train_as_in_the_simulator(kind, options, monkeypatch):
@@ -124,6 +128,7 @@ def test_a_rank_that_has_joined_gives_a_sparse_embedding_a_sparse_gradient(algor
     assert optimizer.state[model.weight]["momentum_buffer"].is_sparse
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_scaler", [False, True])
 def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_scaler):
     def trained(divides_gradients):

@@ -143,7 +143,7 @@ def test_shards_exchange_the_slices_of_a_lattice(here, mesh):
     torch.testing.assert_close(values(model), simulated_values(sim, mesh["replicate"].get_local_rank()))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(7, shift=2)
 @pytest.mark.parametrize(("kind", "options"), METHODS, ids=str)
 @pytest.mark.usefixtures("own_squares")
 def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
@@ -190,6 +190,7 @@ def test_a_norm_may_be_read_between_passes_and_a_sum_needs_declared_ones(here, m
         torch.testing.assert_close(accumulate(reads=True), accumulate(reads=False))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("compression", "tolerance"), [("auto", 1e-9), ("int4", 0.05)])
 def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, mesh, compression, tolerance):
     model, optimizer = distributed(mesh, compression=compression)
@@ -246,6 +247,7 @@ def test_sharded_replicas_share_their_second_moments(here, mesh):
         torch.testing.assert_close(found, expected, rtol=(17 / 16) ** 2 - 1, atol=0)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("options", "tolerance"),
     [({"transport": "gloo"}, 1e-9), ({"compression": torch.bfloat16}, 1e-9), ({"group_size": 1}, 1e-9)],
@@ -276,6 +278,7 @@ def test_shards_are_exchanged_by_the_rules_of_nccl(here, mesh, replicated, monke
         torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_mixed_precision_follows_allreduce(here, mesh, dtype):
     results = []
@@ -345,6 +348,7 @@ def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkey
     assert all(other == caps for other in here.allgather(caps))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [{"graph": "complete"}, {}, {"compression": "int4"}], ids=str)
 def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh, options):
     model = sharded(mesh)
@@ -452,6 +456,7 @@ def test_a_state_above_2_gib_is_broadcast(here, initialized):
 RESUMED = [("adamw", {}), ("adamw", {"compression": "int4"}), METHODS[0], METHODS[3], METHODS[7], METHODS[14]]
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(("kind", "options"), RESUMED, ids=str)
 def test_a_stopped_job_resumes_bit_for_bit(here, mesh, folder, kind, options):
     model, optimizer = distributed(mesh, kind, **options)
@@ -492,6 +497,7 @@ class Custom(torch.optim.SGD):
         return super().step(closure)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_the_gradients_of_a_custom_optimizer_are_averaged(here, mesh, algorithm):
     model = sharded(mesh, seed=mesh["replicate"].get_local_rank())
@@ -504,6 +510,7 @@ def test_the_gradients_of_a_custom_optimizer_are_averaged(here, mesh, algorithm)
     assert all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("options", "message"),
     [

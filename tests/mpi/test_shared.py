@@ -63,6 +63,7 @@ def sliced(monkeypatch):
     monkeypatch.setattr(weighted_average, "MIN_PIECE_BYTES", 64)
 
 
+@pytest.mark.sampled(12, shift=2)
 @pytest.mark.parametrize("text", GRAPHS)
 @pytest.mark.parametrize("compression", [None, torch.bfloat16])
 def test_slices_give_what_messages_give_bit_for_bit(here, sliced, text, compression):
@@ -110,6 +111,7 @@ def test_graphs_take_turns(here, monkeypatch, least):
         assert float(flat.parameters[0].detach()[0]) == pytest.approx(values[here.rank], rel=1e-4, abs=1e-4)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("text", GRAPHS)
 @pytest.mark.parametrize("near", ["all", "pairs", "threes"])
 def test_shared_memory_gives_what_messages_give_bit_for_bit(here, text, near):

@@ -12,6 +12,8 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
 
+pytestmark = pytest.mark.sampled_by_file
+
 LIMIT = 0.1
 ALLREDUCE = {"algorithm": "allreduce", "allreduce_backend": "mpi"}
 COMPLETE = {"graph": "complete"}
@@ -161,6 +163,7 @@ def plain(steps, clip=clip_all, has_data=lambda rank, step: True):
     return flat(model)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     "clip",
     [
@@ -183,6 +186,7 @@ def test_the_complete_graph_clips_as_plain_pytorch_does(clip):
     torch.testing.assert_close(train(*build(**COMPLETE), range(8), clip), plain(range(8), clip), rtol=0, atol=1e-5)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.ranks(2, 4, reason="a single rank clips as plain PyTorch does")
 @pytest.mark.parametrize("options", [{"graph": "ring"}, {"algorithm": "gossip"}], ids=str)
 @pytest.mark.parametrize(
@@ -217,6 +221,7 @@ def test_a_script_may_declare_that_it_clips_its_own_gradient(clip):
     torch.testing.assert_close(train(*build(backward_passes_per_step=2, **COMPLETE), range(4), clip), expected)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("clip", [add_penalty, clip_then_add_penalty, clip_twice, prune])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_harmless_edits_pass_while_the_replicas_differ(clip, dtype):
@@ -246,6 +251,7 @@ def test_each_rank_may_have_its_own_loss_scale(clips, enabled):
     torch.testing.assert_close(flat(model), plain(range(5), clip_all if clips else lambda *_: None))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("first_step", [0, 3])
 def test_a_rank_may_clip_alone(first_step):
     def clip_alone(model, step):
@@ -269,6 +275,7 @@ def test_a_rank_may_skip_a_batch_that_it_has_clipped():
     assert optimizer.gossip.step_count == 6
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["dpsgd:order=awc,gain=true", "gossip", "gossip:delay=true"])
 def test_clipping_works_with_background_averages_and_join(algorithm):
     model = build_model()
@@ -386,6 +393,7 @@ def test_a_gradient_that_is_not_finite_does_not_spoil_the_factor():
     assert (flat(model) - before).norm() == pytest.approx(0.05 * LIMIT * (hvd.size() > 1), rel=1e-4)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(
     "options", [*ON_GRAPHS, {"algorithm": "gossip"}, {"graph": "ring", "transport": "gloo"}], ids=str
@@ -398,6 +406,7 @@ def test_ranks_equal_the_simulator(name, options):
     torch.testing.assert_close(train(*build(name, **options), range(12)), flat(sim.stack.replica(hvd.rank())))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("options", ON_GRAPHS, ids=str)
 def test_resuming_is_exact(name, options):
@@ -422,6 +431,7 @@ def test_a_state_of_the_papers_dpsgd_continues_on_a_graph(name, options):
     assert resumed.gossip.step_count == 8
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("sets_graph", [False, True])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_state_without_the_momentum_correction_continues_without_it(name, sets_graph):

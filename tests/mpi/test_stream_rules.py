@@ -89,6 +89,7 @@ def train_with_replays(cuda, options, captures, has_unused):
     return result
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("method", REPLAYED)
 @pytest.mark.parametrize("has_unused", [False, True], ids=["all used", "one rank uses more"])
 def test_replays_give_the_result_of_eager_steps(cuda, method, has_unused):
@@ -129,6 +130,7 @@ def test_the_mock_finds_a_wait_of_another_thread_during_a_capture(cuda):
         thread.join()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("transport", ["mpi", "nccl"])
 @pytest.mark.parametrize("algorithm", ["gossip:delay=true,tolerance=1e9", "auto"])
 def test_a_background_average_does_not_spoil_a_capture(cuda, algorithm, transport):

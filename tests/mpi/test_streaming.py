@@ -18,6 +18,8 @@ from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 
 from .test_optimizer import backward, model
 
+pytestmark = pytest.mark.sampled_by_file
+
 GRAPHS = ["base_k", "ring", "random_matching", "star"]
 
 
@@ -76,6 +78,7 @@ def test_a_link_that_keeps_up_gives_plain_gossip(here, link, graph):
     torch.testing.assert_close(torch.cat(x), expected[here.rank], rtol=0, atol=1e-14)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.complex64], ids=str)
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_unequal_links_keep_the_mean_and_bring_replicas_together(here, link, graph, dtype):

@@ -73,6 +73,7 @@ def creating(create):
     return Own
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["subclass", "prepared", "with scheduler", "passed", "class", "model_init"])
 def test_every_way_to_an_optimizer_averages_also_in_a_second_run(way):
     from hvd_gossip.torch.transformers import GossipTrainer
@@ -147,6 +148,7 @@ def test_an_optimizer_that_cannot_be_wrapped_is_refused_before_the_first_step(fa
     assert weights == []
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("kind", "asked", "saved"), [("late", 2, 4), ("late", 5, 6), ("ring", 2, 4), ("hook", 2, 3), ("balanced", 2, 3)]
 )
@@ -191,6 +193,7 @@ def test_all_ranks_save_in_the_same_step_if_their_timers_differ(here, kind, aske
         assert resumed.model.weight.item() == pytest.approx(-6, rel=0.2 if kind == "ring" else 0.01)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("averages", [True, False])
 @pytest.mark.parametrize("gossip", [MEAN, LATE, {"graph": "ring"}], ids=str)
 def test_all_ranks_divide_by_the_same_number_of_tokens(here, gossip, averages):

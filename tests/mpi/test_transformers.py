@@ -63,6 +63,7 @@ def distributed(model, algorithm):
     return hvd.DistributedOptimizer(plain, backward_passes_per_step=2, algorithm=algorithm, allreduce_backend="mpi")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("train", "algorithm"),
     [

@@ -23,6 +23,8 @@ from hvd_gossip.utils import accelerator
 
 from .test_join_training import trained as joined
 
+pytestmark = pytest.mark.sampled_by_file
+
 GLOBAL = ("global", "pga", "local_sgd", "dasgd", "delay_by_one", "diloco", "adaptive_period")
 """Parts of the names of methods with means over all ranks, whose terms each library adds in an order of its own."""
 
@@ -75,7 +77,7 @@ def compare(here, transport, is_exact=True, **options):
     assert options.get("overlap") or ours.gossip.traffic.bytes == theirs.gossip.traffic.bytes
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(13)
 @pytest.mark.parametrize("entry", [entry for entry in ENTRIES if entry != "allreduce"])
 def test_every_synchronous_algorithm_equals_mpi(here, transport, entry):
     can = algorithm(entry).capabilities
@@ -84,6 +86,7 @@ def test_every_synchronous_algorithm_equals_mpi(here, transport, entry):
         compare(here, transport, is_exact, algorithm=entry, graph="ring:weights=lazy", overlap=overlap)
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize(
     "options",
     [
@@ -216,6 +219,7 @@ def test_ranks_with_their_own_hosts_of_nccl_may_share_a_gpu(here, gpu, monkeypat
     assert trained(here)[1].gossip.transport == "nccl"
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("fault", ["error", "wrong values", "no answer", "share a GPU"])
 def test_auto_stages_where_nccl_fails_on_one_rank_and_nccl_by_name_is_refused(here, gpu, monkeypatch, fault):
     if here.size == 1:

@@ -85,6 +85,7 @@ def check(model, schedule, shards, order="atc", pauses=False):
     torch.testing.assert_close(model.x.detach(), torch.full_like(model.x, x[hvd.rank()]))
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("shards", SHARDS, ids=str)
 @pytest.mark.parametrize("path", ["shared", "messages", "gloo"])
 @pytest.mark.parametrize(("order", "overlaps"), [("atc", False), ("atc", True), ("awc", True)])
@@ -108,6 +109,7 @@ def test_groups_follow_it_too(here):
     check(model, GroupedSchedule(schedule, [2] * schedule.n), shards_of(SHARDS[1]))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("overlaps", [False, True])
 def test_nccl_follows_it_too(here, monkeypatch, overlaps):
     pretend_nodes(monkeypatch, [rank - rank % 2 for rank in range(here.size)])
@@ -132,6 +134,7 @@ def test_nccl_follows_it_too(here, monkeypatch, overlaps):
     check(model, graphs.schedule(ADA, here.size), shards)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [
@@ -183,6 +186,7 @@ def test_a_rank_waits_for_no_vote_within_an_epoch(here):
     assert votes.vote(here.rank, is_idle=here.rank == 0) == 1
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("graph", ["ring", "random_ring", "ada:k0=dense,by=round,over=4"])
 def test_graphs_that_ignore_the_epoch_need_no_votes(here, monkeypatch, graph):
     monkeypatch.delattr(EpochVotes, "vote")
@@ -192,6 +196,7 @@ def test_graphs_that_ignore_the_epoch_need_no_votes(here, monkeypatch, graph):
     check(model, graphs.schedule(graph, here.size), shards_of(SHARDS[0]))
 
 
+@pytest.mark.sampled(6, shift=1)
 @pytest.mark.parametrize("shards", SHARDS, ids=str)
 @pytest.mark.parametrize("has_thread", [True, False])
 @pytest.mark.parametrize(("order", "overlaps"), [("atc", False), ("atc", True), ("awc", True)])

@@ -14,7 +14,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
 
 MEAN = "mean_gradients"
 STEPS = range(4)
@@ -118,6 +118,7 @@ def assert_equal_replicas(model):
     assert all(torch.equal(replica, replicas[0]) for replica in replicas)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", KINDS)
 def test_blocking_gossip_is_allreduce_and_one_process(name):
     result = train(*distributed(KINDS[name]))
@@ -326,6 +327,7 @@ def test_a_graph_ends_the_mean_and_auto_restores_it():
     assert_equal_replicas(model)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("default", "algorithm"),
     [

@@ -13,6 +13,8 @@ from hvd_gossip.mixing.base import Average, DelegatingMixer, assign, mix_last
 from .test_optimizer import OPTIMIZERS, backward, model, parameters_equal
 from .test_overlap import pair, step
 
+pytestmark = pytest.mark.sampled_by_file
+
 
 @pytest.fixture
 def background(here):
@@ -75,6 +77,7 @@ def beside_a_blocking_one(x, update, mixer):
     work.discard()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_later", [False, True])
 @pytest.mark.parametrize(
     "function", [from_a_copy, in_place, into_other_buffers, beside_a_discarded_one, beside_a_blocking_one]

@@ -9,6 +9,8 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 
+pytestmark = pytest.mark.sampled_by_file
+
 
 def test_ranks_are_those_of_the_communicator(here):
     assert (here.rank, here.size) == (MPI.COMM_WORLD.Get_rank(), MPI.COMM_WORLD.Get_size())

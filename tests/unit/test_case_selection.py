@@ -3,7 +3,7 @@
 from itertools import combinations, product
 
 import pytest
-from case_selection import every, pairwise, share_of
+from case_selection import by_sample, every, pairwise, share_of
 
 
 def pairs_of(cases):
@@ -26,7 +26,8 @@ def test_samples_are_spread_and_differ_by_their_shift():
 
 
 class Case:
-    def __init__(self, mark):
+    def __init__(self, mark, nodeid=""):
+        self.nodeid = nodeid
         self.get_closest_marker = {mark.name: mark}.get
 
 
@@ -46,3 +47,9 @@ def test_a_split_runs_each_case_once_where_it_can_run(mark, on_four):
     cases = [Case(mark) for _ in range(14)]
     assert sorted(share_of(cases, 2) + share_of(cases, 4), key=cases.index) == cases
     assert len(share_of(cases, 4)) == on_four
+
+
+@pytest.mark.parametrize(("mark", "sizes"), [(pytest.mark.slow, [2, 1, 1]), (pytest.mark.sampled_by_file, [3, 1])])
+def test_a_sample_is_drawn_from_each_test_or_from_a_marked_file(mark, sizes):
+    names = ["a.py::test_one[::1]", "a.py::test_one[2]", "a.py::test_two", "b.py::test_one"]
+    assert list(map(len, by_sample([Case(mark, name) for name in names]))) == sizes

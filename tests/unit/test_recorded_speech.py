@@ -302,6 +302,8 @@ def test_features_are_neither_held_in_memory_nor_copied_to_workers(folder):
     write_corpus(folder, ["test/a"])
     write_text(folder / "test/a.lab", "#\n0.5 125 a\n")
     read_features(folder / "0.wav")
+    # The first folder of a process imports modules, whose memory would count.
+    load_folder(write_corpus(folder.with_name("first"), ["a", "test/a"]))
     tracemalloc.start()
     try:
         train = load_folder(folder).train

@@ -226,6 +226,7 @@ def test_a_job_that_does_not_succeed_keeps_its_last_commit(tmp_path, python, mis
     assert (job.returncode, job.stdout.split()) == (0, ["3", "4"]), job.stderr
 
 
+@pytest.mark.exhaustive
 def test_a_job_recovers_from_a_transfer_that_hangs(tmp_path):
     command = ["--min-np", 2, "python", SCRIPTS / "elastic_mishaps.py", "hang"]
     job = launch_here(tmp_path, *command, HVD_GOSSIP_TRANSFER_SECONDS="3")

@@ -14,7 +14,7 @@ SEQUENCES = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(3, shift=2)
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_a_script_shuts_down_and_starts_again(run, name):
     job = run(4, SCRIPTS / "starts_again.py", json.dumps(SEQUENCES[name] * 4), HVD_GOSSIP_SHARED_MEMORY="0").check()

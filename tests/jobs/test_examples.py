@@ -99,10 +99,12 @@ def test_ddp_hook(example):
     check_hook(example("ddp_hook"))
 
 
+@pytest.mark.exhaustive
 def test_ddp_hook_in_accelerate(example):
     check_hook(example("ddp_hook_in_accelerate", "accelerate"))
 
 
+@pytest.mark.exhaustive
 def test_ddp_hook_in_lightning(example):
     check_hook(example("ddp_hook_in_lightning", "lightning"))
 
@@ -171,6 +173,7 @@ def test_own_graph(example):
     assert len(accuracies) == 3 and min(accuracies) > 80
 
 
+@pytest.mark.exhaustive
 def test_least_squares(example):
     text = example("least_squares")
     assert numbers(text, "to #, the mean") == numbers(text, "all ranks is #")

@@ -87,7 +87,7 @@ def test_a_model_that_fails_does_not_hide_the_next_one(tmp_path):
     assert "tiny: 0.1M parameters" in job.stdout
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -49,7 +49,8 @@ def faulty_job(driver, python, *checks):
     return driver.jobs.Job("faulty", command, checks, 2, environment=WITHOUT_GPU)
 
 
-SOME_CHECKS = "doctor torch/rebuilt torch/means torch/waits staged/resume direct/values train/ada hook fsdp_hook"
+SOME_CHECKS = "torch/rebuilt torch/means torch/waits direct/values"
+"""These share one job. The ranks of each further job would import PyTorch anew."""
 
 
 @pytest.mark.slow
@@ -65,17 +66,21 @@ def test_the_check_of_a_machine_passes_on_cpus(driver, tmp_path, names):
     assert passed <= set(re.findall(r"^TIME (\S+): [\d.]+ s$", out, re.MULTILINE))
     for line in (
         "PASS torch/rebuilt: .* by gloo",
-        "PASS staged/resume: ",
         "PASS torch/means: 4 bits between nodes: 4",
-        "PASS hook/ddp: 4 bits with compression auto: 4",
-        "PASS train/ada: the same command resumes it: . of 3 epochs",
         r"\d+ passed, 0 failed, 0 failed as expected",
         "no GPU .* PyTorch ",
         "CPUs cannot show: NCCL",
     ):
         assert re.search(f"^{line}", out, re.MULTILINE), out
-    for part, transport in {} if names else {"torch": "gloo", "staged": "mpi"}.items():
-        assert re.search(f"^PASS {part}/values: random_ring, .* by {transport}", out, re.MULTILINE), out
+    if not names:
+        for line in (
+            "PASS torch/values: random_ring, .* by gloo",
+            "PASS staged/values: random_ring, .* by mpi",
+            "PASS staged/resume: ",
+            "PASS hook/ddp: 4 bits with compression auto: 4",
+            "PASS train/ada: the same command resumes it: . of 3 epochs",
+        ):
+            assert re.search(f"^{line}", out, re.MULTILINE), out
 
 
 @pytest.mark.exhaustive
@@ -147,6 +152,7 @@ def test_the_tests_on_streams_run_with_both_transports(driver):
     assert wanted <= driver.plan.find_tests().keys()
 
 
+@pytest.mark.exhaustive
 def test_ranks_that_share_a_gpu_are_hosts_for_nccl_and_nodes_for_the_package(run):
     script = [SCRIPTS / "describes_nodes.py", "-m", "--ranks_per_node=3"]
     job = run(4, CHECK.with_name("shared_gpu.py"), "--ranks_per_node", "2", *script).check()

@@ -132,6 +132,7 @@ def test_the_default_of_a_script_sends_4_bits_between_hosts_and_keeps_the_replic
     assert default["loss"] == pytest.approx(exact["loss"], rel=0.02)
 
 
+@pytest.mark.exhaustive
 def test_unequal_hosts_average_behind_the_computation_and_end_with_averages_under_way(run):
     with nodes.hosts(2, 2) as (settings, _):
         job = run(3, SCRIPTS / "averages_on_hosts.py", **settings).check()
@@ -201,6 +202,7 @@ def test_gossip_learns_fashion_mnist_on_four_hosts_after_a_rank_is_killed(python
     assert lines[-1]["accuracy"] > 0.65
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(shutil.which("sshd", path=nodes.PATH) is None, reason="openssh-server is not installed")
 def test_ranks_go_on_without_hosts_that_die_or_are_cut_off(python, tmp_path):
     run, hosts = tmp_path / "run", tmp_path / "hosts"

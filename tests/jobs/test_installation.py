@@ -62,6 +62,7 @@ def test_the_sdist_has_what_the_readme_names_and_its_wheel_knows_its_version(tmp
     assert len(list(installed.rglob("*.so"))) == len(sources)
 
 
+@pytest.mark.exhaustive
 def test_without_an_mpi_library_one_line_says_so_and_the_doctor_goes_on(tmp_path):
     (tmp_path / "mpi4py").mkdir()
     (tmp_path / "mpi4py/__init__.py").write_text("class rc: initialize, finalize = True, None")

@@ -80,7 +80,7 @@ def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_
     assert (newest_checkpoint(run) / "manifest.json").exists()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
     process = start(1, "hvd-gossip", "train", *SMALL, "--epochs", "400", "--data.workers", "1", "--run", tmp_path)
@@ -95,7 +95,7 @@ def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
     assert job.status == 75, job.text
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["forkserver", "spawn"])
 def test_a_script_with_workers_saves_on_sigterm_to_launch_and_resumes_exactly(run, tmp_path, method):
     script = SCRIPTS / "stoppable_loader.py"
@@ -138,6 +138,7 @@ def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp
     assert len(records(run)) == 2 and records(run)[1]["train_loss"] < records(run)[0]["train_loss"]
 
 
+@pytest.mark.exhaustive
 def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     """It goes on from its last checkpoint, and equals the undisturbed run."""
     run, options = tmp_path / "run", [*OPTIONS, "--checkpoint_every", "20"]
@@ -177,6 +178,7 @@ def test_an_asynchronous_run_uses_every_sample_once_though_it_was_saved_in_betwe
     train(2, *options, "--run", run).check()
 
 
+@pytest.mark.exhaustive
 def test_batches_that_workers_have_taken_from_a_shared_order_survive_a_checkpoint(train, tmp_path):
     options = [*SMALL, "--algorithm=adpsgd", "--data.sharding=dynamic", "--data.workers=1", "--data.batch_size=32"]
     options += ["--epochs=1", "--checkpoint_every=20", "--keep_checkpoints=9", "--run", tmp_path]

@@ -63,6 +63,7 @@ def test_allreduce_on_ranks_equals_a_plain_loop(cli, task_file, tmp_path):
     assert json.loads((tmp_path / "run/merged.json").read_text())["perplexity"] == pytest.approx(perplexity, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_dbench_tunes_the_recipe_on_adas_graph(cli, task_file, tmp_path):
     options = {"task": str(task_file), "data": {"folder": str(tmp_path)}, "epochs": 2, "steps_per_epoch": STEPS // 2}
     experiment = {

@@ -147,6 +147,7 @@ def test_local_ranks_are_those_of_each_node(srun, python):
     assert places == expected
 
 
+@pytest.mark.exhaustive
 def test_processes_that_believe_to_be_alone_end_with_one_line(srun):
     job = srun("--mpi=none", "--nodes=2", "--ntasks=2", "hvd-gossip", "train", *OPTIONS)
     assert job.status == 2
@@ -199,6 +200,7 @@ def test_a_signal_to_the_script_reaches_all_ranks(cluster, submit, finish, tmp_p
     assert finish(number).status == 75
 
 
+@pytest.mark.exhaustive
 def test_sigterm_to_the_script_lets_the_ranks_save_and_ends_the_job(cluster, submit, finish, tmp_path):
     layout = ("--nodes=1", "--ntasks-per-node=1")
     number = submit(*layout, f"{LAUNCHERS}/slurm_mpirun.sh", "python", str(SCRIPTS / "waits_for_a_signal.py"))
@@ -342,6 +344,7 @@ def test_a_job_starts_again_without_a_node_that_has_died(nodes, submit, finish, 
     assert len(replicas) == 5 and replicas[0] == 3 and replicas[-1] == 2
 
 
+@pytest.mark.exhaustive
 def test_ranks_go_on_without_a_node_that_dies(nodes, submit, finish, gossip_train, tmp_path):
     """Slurm is told that the node is down, or it waits for minutes."""
     (cluster, machines), run, script = nodes, tmp_path / "run", tmp_path / "job.sh"

@@ -59,7 +59,7 @@ def test_a_loss_with_weights_of_classes_is_that_of_the_simulator(commands, task,
     assert records(tmp_path / "ranks")[0]["loss"] == pytest.approx(records(tmp_path / "simulated")[0]["loss"], 1e-5)
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("n", "workers"), [(1, 0), (2, 1)])
 def test_a_truncated_training_image_is_named_in_one_line(train, tmp_path, n, workers):
     options = ["--task", TINY, "--data.folder", write_photographs(tmp_path), "--data.workers", workers]
@@ -110,13 +110,14 @@ def test_a_batch_that_a_worker_cannot_send_ends_the_job_with_advice(cli, picture
     assert "cannot send its batch" in job.err and "--data.workers 0" in job.err
 
 
+@pytest.mark.exhaustive
 def test_workers_start_under_a_long_temporary_folder(pictures, tmp_path):
     (folder := tmp_path / ("long" * 25)).mkdir()
     finish(start(1, "hvd-gossip", *pictures, TMPDIR=str(folder))).check()
     assert records(tmp_path / "run")[0]["accuracy"] == 1
 
 
-@pytest.mark.sampled(3, shift=1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["bert", "packed", "two inputs"])
 def test_structured_batches_pass_through_workers_and_balanced_shards(commands, tmp_path, name):
     if name == "bert":

@@ -63,6 +63,7 @@ def check_fitted(trainer, length):
         assert trainer.optimizers[0].gossip.mixer.schedule.name == f"ada:k0={max(2, hvd.size() - 1)},{length}"
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("options", "length", "steps"),
     [
@@ -83,6 +84,7 @@ def test_ada_goes_from_the_complete_graph_to_the_ring(options, length, steps):
     assert heard == dense_then_ring(*steps)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("gossip", "graph"),
     [

@@ -51,6 +51,7 @@ def check_fitted(runner, length):
         assert runner.mixer.schedule.name == f"ada:k0={max(2, hvd.size() - 1)},{length}"
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("options", "length", "steps"),
     [

@@ -17,12 +17,14 @@ def test_every_algorithm_continues_as_it_did(here):
     torch.testing.assert_close(found, {case: stored[case][1] for case in program.CASES}, rtol=0, atol=1e-12)
 
 
+@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", ["own", "own, wrapped", "own wrapper"])
 def test_own_classes_train_as_in_the_simulator(here, case):
     torch.testing.assert_close(program.train(case)[1], program.simulate(case, n=here.size)[1][here.rank])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.ranks(4, reason="the states are those of four ranks")
 @pytest.mark.usefixtures("initialized")
 @pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "a1960bc", "5ac94a4"])

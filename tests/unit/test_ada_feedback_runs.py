@@ -23,6 +23,7 @@ def neighbors(records):
     return [record["neighbors_per_step"] for record in records]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("n", "graph", "expected"),
     [(16, DOUBLING, [8, 15]), (24, DOUBLING, [8, 16]), (6, DOUBLING, [5, 5]), (16, f"{DOUBLING},k_max=6", [6, 6])],
@@ -36,6 +37,7 @@ def test_keep_epochs_keeps_k_within_the_new_bounds(tmp_path, n, graph, expected)
     assert [record["lr"] for record in records[2:]] == pytest.approx([0.01 * (k + 1) for k in expected])
 
 
+@pytest.mark.exhaustive
 def test_k_starts_anew_without_keep_epochs_and_after_another_graph(tmp_path):
     simulate(tmp_path / "first", 16, 2)
     assert neighbors(simulate(tmp_path / "second", 16, 1, f"--init_from {tmp_path / 'first'}")) == [2]

@@ -74,6 +74,7 @@ def test_the_learning_rates_surround_that_of_the_recipe_at_every_scale(name):
     assert len(experiment.seeds) == 5
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", sorted(papers.FILES.keys() - {"five_minutes"}))
 @pytest.mark.parametrize(
     ("launcher", "expected"),

@@ -44,6 +44,7 @@ def test_too_little_text_is_refused(tmp_path):
         load("characters", str(tmp_path))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_recipe_learns_by_adamw_without_a_warning(tmp_path):
     with warnings.catch_warnings():

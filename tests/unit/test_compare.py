@@ -161,7 +161,7 @@ def check_png(path: Path) -> None:
     assert data[-8:-4] == b"IEND"
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     "runs",
     [

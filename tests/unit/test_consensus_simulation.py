@@ -84,6 +84,7 @@ def test_a_random_schedule_shrinks_the_mean_square_no_slower_than_its_second_mom
     assert len(simulate_consensus(schedule, 1e-8)) - 1 <= 1.1 * rounds_to_consensus(consensus_rate(schedule), 1e-8)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("factory", [random_ring, random_matching, od_equidyn])
 def test_the_second_moment_is_the_mean_square_rate_if_all_directions_shrink_equally(factory: Any) -> None:
     """E e(t)^2 = lambda^t, as E[W^T W] is a multiple of the identity beside 11^T."""

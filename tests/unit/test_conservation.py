@@ -105,6 +105,7 @@ DIRECTED = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", DIRECTED)
 @pytest.mark.parametrize("entry", ["push_sum", "push_sum:stale=true", "push_diging"])
 def test_push_sum_keeps_the_sum_of_numerators_and_of_weights(entry: str, graph: str) -> None:
@@ -124,6 +125,7 @@ def test_push_sum_keeps_the_sum_of_numerators_and_of_weights(entry: str, graph: 
         assert (after - before + RATE * moved.sum(0)).abs().max() < 1e-12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", ["star", "uneven", "changing"])
 def test_without_the_weights_the_mean_would_be_lost(graph: str) -> None:
     """The weights are not idle: on uneven graphs they differ from 1, and x = z/w still agrees on the even mean."""
@@ -132,6 +134,7 @@ def test_without_the_weights_the_mean_would_be_lost(graph: str) -> None:
     assert (points.x[-1] - points.x[0].mean(0)).abs().max() < 1e-12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", ["ring", "random_ring", "exponential"])
 @pytest.mark.parametrize("entry", ["gradient_tracking", "gradient_tracking:order=atc", "push_diging"])
 def test_the_mean_of_what_is_tracked_is_that_of_all_gradients(entry: str, graph: str) -> None:

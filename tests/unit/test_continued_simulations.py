@@ -62,6 +62,7 @@ def test_a_new_head_gets_new_observers():
     torch.testing.assert_close([found[key] for key in GROWN], [expected[key] for key in GROWN])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["torch.optim.Adam", "Own"])
 def test_states_find_their_parameters_in_other_groups(kind):
     old = trainer("old", with_optimizer(kind, "vectors_first"))

@@ -124,6 +124,7 @@ def test_the_rate_of_a_recipe_is_refused_for_another_optimizer():
 SHORT = "simulate -n 16 --model mlp --epochs 3 --evaluate averaged --merge false --run run"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "peak", "reason"),
     [

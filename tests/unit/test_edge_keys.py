@@ -31,7 +31,7 @@ def topologies(n: int) -> Iterator[Topology]:
             yield from (schedule(t, t) for t in (range(6) if schedule.period != 1 else (0,)))
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("n", SIZES)
 def test_equal_keys_mean_equal_edges_among_all_graphs_seeds_and_rounds(n: int) -> None:
     edges_by_key: dict[Hashable, frozenset[tuple[int, int]]] = {}

@@ -50,6 +50,7 @@ def test_every_entry_is_sent_in_the_end() -> None:
     assert torch.equal(sent, x)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("rounds", [100, 1000])
 def test_mean_of_sent_vectors_converges(rounds: int) -> None:
     """For constant x, `||e|| <= sqrt(1 - delta)/(1 - sqrt(1 - delta)) ||x||`; the error of the mean is `||e||/T`."""

@@ -61,6 +61,7 @@ def test_a_period_averages_exactly(factory: Any, k: int) -> None:
     assert max(averaging_error(period_of(factory, n, k)) for n in SIZES) < 1e-13
 
 
+@pytest.mark.sampled(2)
 @for_each_base_graph
 @for_each_degree
 def test_fewer_rounds_do_not_average_exactly(factory: Any, k: int) -> None:
@@ -92,7 +93,7 @@ def test_three_replicas_in_pairs_average_exactly_only_from_the_start_of_a_period
     assert is_exact == [True, *[False] * (len(rounds) - 1)]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(5)
 @for_each_base_graph
 @for_each_degree
 def test_every_round_is_symmetric_and_doubly_stochastic_with_at_most_k_neighbors(factory: Any, k: int) -> None:

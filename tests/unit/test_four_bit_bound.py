@@ -75,6 +75,7 @@ def test_the_bound_holds_for_any_sizes_and_errors(history, spread):
         assert not mean[~rows.any(0)].any()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("history", HISTORIES)
 def test_the_bound_holds_after_any_history(history):
     torch.manual_seed(0)

@@ -68,6 +68,7 @@ def test_the_simulator_follows_the_equations(name, clip, monkeypatch):
     torch.testing.assert_close(flat(sim.stack.averaged()), common)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", [*OPTIMIZERS.values(), partial(MuonWithAdamW, lr=0.01, weight_decay=0.1)])
 @pytest.mark.parametrize("compression", ["none", "int4"])
 def test_blocking_steps_are_those_of_the_mean(kind, compression):

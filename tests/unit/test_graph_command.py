@@ -114,6 +114,7 @@ def test_a_file_of_edges_is_a_graph(capsys: pytest.CaptureFixture, tmp_path: Pat
     assert description["gap"] == pytest.approx(1 / 3)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("graph", ["ring", "exponential", "base_k:k=2"])
 def test_one_graph_is_drawn(capsys: pytest.CaptureFixture, tmp_path: Path, graph: str) -> None:
     run(capsys, "graph", graph, "-n", "12", "--plot", "new/one.png")
@@ -142,6 +143,7 @@ def test_recommend_prints_a_table_and_writes_a_plot(capsys: pytest.CaptureFixtur
     assert (tmp_path / "times.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("n", [1, 2, 500, 1000])
 def test_drawings_of_few_and_of_many_replicas(tmp_path: Path, n: int) -> None:
     assert graphs.draw_topology(graphs.ring(n), tmp_path / "ring.png") == tmp_path / "ring.png"

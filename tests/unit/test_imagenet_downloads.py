@@ -128,6 +128,7 @@ PACKED = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("state", PACKED)
 def test_the_command_in_the_message_unpacks_the_archives(tmp_path, capsys, expected, state):
     folder = write(tmp_path / "Anna's $data [1]", PACKED[state] | DEVKIT_TAR)

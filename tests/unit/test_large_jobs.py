@@ -78,6 +78,7 @@ def serve(requests, counts, rank):
             requests[rank].announce_step(0, counts[rank])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("training", [1, 30, N - 1])
 def test_steps_reach_every_rank_that_has_joined(sent, training):
     requests = [requests_of(rank) for rank in range(N)]

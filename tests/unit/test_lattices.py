@@ -190,6 +190,7 @@ def test_no_rank_sends_more_than_three_models_or_two_with_compression():
             assert volume(topology, 10**6, torch.float32, compression, nodes).bytes.max() <= most * 4 * 10**6, (n, k)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("seed", range(20))
 def test_blocks_follow_the_nodes_and_lie_within_those_of_denser_lattices(seed):
     rng = np.random.default_rng(seed)
@@ -281,6 +282,7 @@ def test_triton_gives_the_bits_of_the_cpu(seed, monkeypatch):
     assert torch.equal(WindowMeans(topology.lattice, 0, topology.n).compute(terms, dtype), expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("sent", [torch.float32, torch.bfloat16], ids=str)
 def test_equal_replicas_stay_equal_and_a_non_finite_value_reaches_only_its_neighbors(name, sent, monkeypatch):

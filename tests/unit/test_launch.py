@@ -247,6 +247,7 @@ def stubs(tmp_path: Path) -> dict[str, str]:
     return {**variables, "PBS_NODEFILE": str(tmp_path / "nodes"), "SLURM_NTASKS": "6", "SLURM_CPUS_PER_TASK": "5"}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("command", "starts", "status"),
     [("exit 1", 3, 1), ("exit 2", 1, 2), ("exit 75", 1, 75), ("kill -TERM $PPID; sleep 1", 1, 143)],

@@ -132,18 +132,21 @@ def test_replicas_come_together_on_every_graph(graph, n):
     check_stability(CORRECTED, graph, n)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("wrapper", ["periodic_gossip", "periodic_global_average"])
 @pytest.mark.parametrize("graph", ["ring", "exponential", "one_peer_exponential", "random_ring"])
 def test_replicas_come_together_with_a_period(wrapper, graph):
     check_stability(f"{wrapper}:period=4,base=({CORRECTED})", graph, 16)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", ["torus", "ring:directed=true", "one_peer_exponential"])
 def test_the_share_of_the_ring_would_diverge_on_other_graphs(graph, monkeypatch):
     monkeypatch.setattr(momentum_correction, "share_on", lambda rounds: 0.8)
     assert remaining_disagreement(CORRECTED, graph, 16)[0, 0] > 100
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("optimizer", "gain"), [("sgd", "false"), ("adamw", "false"), ("adamw", "true")])
 def test_a_run_resumes_exactly_after_its_learning_rate_has_fallen(optimizer, gain):
     build = partial(simulator, optimizer, f"{CORRECTED},gain={gain}", "random_ring")

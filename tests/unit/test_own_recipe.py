@@ -172,6 +172,7 @@ def test_records_reach_the_callback_and_tensorboard_once(tmp_path):
         assert [event.value for event in events.Scalars(f"step/{name}")] == pytest.approx(expected)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["allreduce", "gossip", "adpsgd"])
 def test_steps_without_labels_are_no_divergence(tmp_path, algorithm):
     data = {"batch_size": 1, "accumulation": 1}

@@ -91,6 +91,7 @@ def test_the_fastest_method_is_not_named_without_saying_that_its_shards_differ(t
     assert compare.labels(data.runs)[-1] == "Even: dpsgd, ring"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graphs", [("ring",), ("ring", "star", "exponential")])
 def test_the_comparison_comes_first_and_trends_need_three_graphs(tmp_path, graphs):
     folder = write_experiment(tmp_path / "runs", implementations={name: {} for name in ("mine", *graphs)})

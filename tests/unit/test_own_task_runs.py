@@ -147,6 +147,7 @@ def test_a_last_single_sample_does_not_reach_a_layer_that_runs_only_in_training(
     assert records[0]["step"] == 10
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "code",
     [
@@ -162,6 +163,7 @@ def test_the_default_metric_is_the_loss_where_accuracy_has_no_meaning(code):
     assert record["metric"] == "loss" and record["loss"] == pytest.approx(record["test_loss"])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("layers", ["", "self.dropout = nn.GRU(1, 1)"], ids=["together", "one by one"])
 def test_a_model_may_write_into_its_inputs(layers):
     options = {"n": 3, "probe_every": 1}
@@ -261,6 +263,7 @@ def test_an_edit_overwrites_nothing(capsys):
     assert note == "run: own.py has changed during the run, after 1 of its epochs"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("change", "message"),
     [

@@ -266,7 +266,7 @@ def partitions(n: int) -> list[tuple[int, ...]]:
     return [p for p in itertools.product(range(n), repeat=n) if all(p[i] <= max((-1, *p[:i])) + 1 for i in range(n))]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7, shift=3)
 @pytest.mark.parametrize("nodes", [*partitions(2), *partitions(3)])
 def test_every_wish_on_every_layout(nodes: tuple[int, ...]) -> None:
     """Each learner wants any one partner, on any node, while every owner updates its x once."""

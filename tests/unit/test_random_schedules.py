@@ -86,6 +86,7 @@ def test_all_rings_are_equally_likely() -> None:
     assert uniformity_p_value((edge_set(schedule(t)) for t in range(1500)), math.factorial(4) // 2) > MIN_P_VALUE
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("n", "possible"), [(4, 3), (5, 15), (6, 15)])
 def test_all_matchings_are_equally_likely(n: int, possible: int) -> None:
     schedule = random_matching(n, seed=1)
@@ -160,6 +161,7 @@ def test_ou_equidyn_averages_exactly_in_expectation_if_no_cycle_is_odd(n: int) -
         np.testing.assert_allclose(mean, (1 - eta) * np.eye(n) + eta * np.full((n, n), 1 / n), atol=1e-14)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("n", [5, 8])
 def test_ou_equidyn_draws_all_shifts_and_starts_equally(n: int) -> None:
     expected = Counter(edge_set(matching_of_shift("custom", n, a, s, 0.5)) for a in range(1, n) for s in range(n))

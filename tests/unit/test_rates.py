@@ -122,6 +122,7 @@ def test_a_warm_up_longer_than_the_run_rises_to_its_end() -> None:
     assert all(math.isclose(b - a, 0.75 / STEPS) for a, b in itertools.pairwise(values))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "sizes"),
     [

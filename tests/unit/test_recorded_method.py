@@ -14,6 +14,7 @@ def traits(run):
     return run.centralized, run.has_graph, run.is_gossip, run.label
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "options", "expected"),

@@ -46,6 +46,7 @@ def saved(run="run"):
     return [position for position, _ in checkpoint.complete_checkpoints(Path(run, "checkpoints"))]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "models"),
     [
@@ -79,6 +80,7 @@ def test_figures_per_step_count_the_steps_of_the_survivors():
     assert (record["steps_taken"], record["neighbors_per_step"], record["bytes_per_step"]) == (8, 2, 2 * MODEL)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("step", [3, 4])
 def test_a_simulation_resumes_exactly_after_deaths_in_the_same_epoch(step):
     options = "--graph ring --failures 1@2,5@3 --checkpoint_every 1 --keep_checkpoints 99"

@@ -72,7 +72,7 @@ def test_all_schedules_are_tested_here() -> None:
     assert names == {spec.partition(":")[0] for spec in ALL_SPECS}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 @for_each_spec
 @settings(deadline=None, max_examples=20)
 @given(calls=CALLS)

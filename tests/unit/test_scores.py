@@ -223,6 +223,7 @@ options.update(models=dict(m=lambda: Model(4, 1)), metric=Metric("m", lambda o, 
     assert "depends on the other samples of its batch" in refusal(capsys, code)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "function",
     [

@@ -101,6 +101,7 @@ def test_closed_form_of_od_equidyn_equals_the_mean_over_all_shifts(n: int, eta: 
     assert second_moment(od_equidyn(n, eta=eta)).value == pytest.approx(second_eigenvalue(matrices), abs=1e-12)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("base", "n"), [("ring", 7), ("binary_tree", 9), ("star", 5), ("complete", 5)])
 def test_closed_form_of_matcha_equals_the_mean_over_all_subsets_of_matchings(base: str, n: int) -> None:
     from hvd_gossip.graphs.families.matcha import laplacian, optimize_activation

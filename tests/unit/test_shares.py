@@ -54,6 +54,7 @@ def test_shares_follow_a_host_that_slows_down_and_recovers(size, best):
     assert changes(history) <= 5
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("size", [2, 16, 128])
 def test_a_move_that_was_too_short_is_continued(size):
     history = shares_of(lambda step: [2, 1] * (size // 2), spread=0.01)

@@ -146,11 +146,13 @@ def reloaded(sim):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", BATCHED)
 def test_dropout_is_batched_with_the_masks_of_ranks(name):
     assert check_against_ranks(network(name)) is None
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ONE_BY_ONE)
 def test_other_random_numbers_are_drawn_one_by_one(name):
     assert check_against_ranks(network(name))
@@ -177,6 +179,7 @@ def test_chunks_are_refused_for_other_random_numbers():
         Simulator(network("noise"), N, sgd, chunk=2).step(stacked(0))
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("name", ["encoder", "on and off", "noise later"])
 @pytest.mark.parametrize("stop", [1, 2, 3])
 def test_a_resumed_run_continues_bit_for_bit(name, stop):
@@ -191,6 +194,7 @@ def test_a_resumed_run_continues_bit_for_bit(name, stop):
     assert torch.equal(resumed.buffers[0], whole.buffers[0])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", [sgd, torch.optim.SGD, torch.optim.AdamW, torch.optim.NAdam, torch.optim.ASGD])
 @pytest.mark.parametrize("rows", [1, 2])
 def test_a_state_of_replicas_with_their_own_optimizers_continues_batched(kind, rows, monkeypatch):

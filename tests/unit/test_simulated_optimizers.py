@@ -172,6 +172,7 @@ def test_stacking_and_resuming_change_nothing(name, options):
     torch.testing.assert_close(train(simulator(RECIPES[name], uneven=True, **options), range(12)), whole.buffers[0])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", RECIPES)
 def test_survivors_and_new_replicas_step_as_one_model(name):
     sim = simulator(RECIPES[name], algorithm="allreduce", uneven=True)

@@ -52,6 +52,7 @@ def test_every_replica_takes_a_full_batch_in_the_steps_of_equal_shards(tmp_path,
         assert len({sample for batch in taken for sample in batch}) == min(len(batches.sampler.indices), 8 * 24)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("steps", [0, 16])
 def test_the_statistics_of_averaged_models_describe_the_whole_training_set(tmp_path, monkeypatch, capsys, steps):
     monkeypatch.chdir(tmp_path)

@@ -138,6 +138,7 @@ def test_closed_form_of_the_ring_lattice(n: int, half: int) -> None:
     assert spectral_gap(ring_lattice(n, k)) == pytest.approx(1 - values.max(), abs=1e-12)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("spec", SPECS)
 @settings(deadline=None, max_examples=15)
 @given(data=st.data())

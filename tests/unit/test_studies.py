@@ -46,6 +46,7 @@ def test_all_rows_fit_into_two_megabytes():
     assert 0 < sum(path.stat().st_size for path in STUDIES.glob("*/*.csv")) < 2e6
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_the_records_are_the_runs_of_their_dbench_file(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

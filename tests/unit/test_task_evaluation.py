@@ -83,6 +83,7 @@ def test_several_metrics_are_those_of_the_whole_test_set(capsys, n):
     assert b"own_auc/averaged model" in next(Path("run/tensorboard").iterdir()).read_bytes()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("metric", "names"),
     [
@@ -366,6 +367,7 @@ NARROW = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", NARROW)
 def test_trained_parameters_are_float32(case):
     code, frozen = NARROW[case]

@@ -113,6 +113,7 @@ def test_planted_studies_give_the_known_order(tmp_path, equal, order):
     )
 
 
+@pytest.mark.exhaustive
 def test_page_and_terminal_give_the_scores_and_then_the_times_for_the_machine_that_is_given(tmp_path, capsys):
     folder, out = plant(tmp_path, equal_time=True), tmp_path / "out"
     main(["report", str(folder), "--out", str(out), "--format", "svg"])

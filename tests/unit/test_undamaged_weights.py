@@ -75,6 +75,7 @@ def test_a_value_that_no_replica_changes_stays_exactly_as_it_is(method, name, co
         assert sim.feedback.summary()["delayed_part"] > 0.1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("write", ["pruning of small values", "pruning", "-1e4", "-inf"])
 def test_a_value_that_all_replicas_have_written_stays_too(write):
     sgd = partial(torch.optim.SGD, lr=0.05)

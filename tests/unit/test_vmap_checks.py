@@ -156,6 +156,7 @@ def check_against_plain_pytorch(function, change=None):
     return sim.gradients.obstacle
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "function",
     [guarded, ramped, after_a_warmup, switched_on, unguarded_later, referenced_later, stale_reference, wrong_rule],
@@ -226,6 +227,7 @@ ORDINARY = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ORDINARY)
 def test_rounding_is_no_reason_to_give_up_vmap(name):
     build, loss = ORDINARY[name]

@@ -11,7 +11,7 @@
 #                                           links   the manual's links to other sites; needs internet access
 #                                           unit    tests in one process, docstring examples, and collection of all tests
 #                                           jobs    tests that start jobs
-#                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1, 6, 7
+#                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1 and 7
 #                                           mpich   a sample of the tests of the exchange on a second MPI
 #
 # Environment variables: those of setup.sh, and
@@ -146,18 +146,20 @@ if chosen unit; then enqueue "$workers" "${unit[@]}"
 elif chosen quick; then enqueue "$workers" "${unit[@]}" --quick; fi
 # Each other part collects one folder, and would miss a conflict between folders that stops a plain pytest.
 if chosen unit; then enqueue 1 check collection python -m pytest --collect-only -qq -p no:cacheprovider; fi
-# Ranks spin while they wait for each other, so each one takes a slot.
+# Ranks of Open MPI give way while they wait for each other. Alone, a run would leave cores idle, so two share a slot.
 if chosen mpi; then
   read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"
   for n in "${sizes[@]}"; do
     if [[ " ${sizes[*]} " = *" 2 4 "* && $n = [24] ]]; then choice=(--split)
     elif [ "$n" = "${sizes[-1]}" ]; then choice=()
     else choice=("${sample[@]}"); fi
-    enqueue "$n" mpi_tests "mpi-n$n" "$n" tests/mpi "${choice[@]}"
+    enqueue $(((n + 1) / 2)) mpi_tests "mpi-n$n" "$n" tests/mpi "${choice[@]}"
   done
-  enqueue 6 mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes" "${sample[@]}"
+  if [ ${#sample[@]} = 0 ]; then
+    enqueue 3 mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes"
+  fi
   # Thousands of communicators take long to build on so many ranks.
-  enqueue 7 mpi_tests mpi-n7 7 "${exchange[@]}" ${sample:+-k "not five_thousand and not store_frees"} "${sample[@]}"
+  enqueue 4 mpi_tests mpi-n7 7 "${exchange[@]}" ${sample:+-k "not five_thousand and not store_frees"} "${sample[@]}"
 elif chosen quick; then
   enqueue 2 mpi_tests mpi-n2 2 --quick \
     tests/mpi/test_{neighbor,shared,optimizer,algorithms,asynchronous,collective_operations,neighbor_operations}.py

@@ -143,6 +143,7 @@ def save(folder, step, **options):
     return folder / f"step={step}.ckpt"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before the epoch ended")
 @pytest.mark.parametrize(("step", "steps"), [(2, (2, 8)), (4, (0, 8)), (6, (0, 6))])
 def test_a_resumed_run_keeps_its_length(folder, step, steps):

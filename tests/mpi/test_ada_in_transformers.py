@@ -81,6 +81,7 @@ def test_feedback_without_measurements_is_refused():
         train("ada_feedback:target=1", num_train_epochs=2)
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize(("step", "steps"), [(2, (2, 8)), (4, (0, 8)), (6, (0, 6))])
 def test_a_resumed_run_keeps_its_length(here, step, steps):
     train(num_train_epochs=2, save_strategy="steps", save_steps=2)

@@ -67,6 +67,7 @@ def test_slices_equal_the_dense_product(here, dtype):
             torch.testing.assert_close(buffer.to(expected.dtype), expected, rtol=0, atol=4 * torch.finfo(dtype).eps)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.skipif(not IS_COMPILED, reason="the package was installed without a compiler")
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 @pytest.mark.parametrize("way", ["messages", "gloo", "rows", "slices", "in place", "aside", "gloo aside", "dense"])
@@ -121,6 +122,7 @@ def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeyp
     assert (is_averaged | (buffer == values[here.rank])).all()
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 @pytest.mark.parametrize("way", ["nccl", "nccl without subgroups", "staged", "direct"])
 def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeypatch, way, compression):
@@ -145,6 +147,7 @@ def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeyp
         mixer.free()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
 def test_a_gpu_needs_less_than_two_models_one_kernel_for_each_piece_and_no_wait(here, monkeypatch, compression):
     # Four pieces, whose slices are equal and aligned in blocks of two, three or four ranks.
@@ -212,6 +215,7 @@ def values_of(model):
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("overlaps", [False, True])
 @pytest.mark.parametrize(("transport", "order"), [("mpi", "atc"), ("gloo", "atc"), ("gloo", "awc")])
 def test_ada_in_an_optimizer_equals_the_simulator_and_resumes_exactly(here, monkeypatch, transport, order, overlaps):

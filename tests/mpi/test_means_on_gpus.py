@@ -252,6 +252,7 @@ def test_maxima_over_nccl_do_not_wait_for_the_gpu(here, cuda, monkeypatch):
 LAYOUTS = {"grid": [0, 1, 2, 3], "pairs": [0, 0, 2, 2], "interleaved": [0, 1, 0, 1], "unequal": [0, 0, 2, 3]}
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.ranks(4, reason="stages need four ranks")
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("options", [{}, {"algorithm": "gossip", "kind": torch.optim.Adam}], ids=["mean", "gossip"])
@@ -288,6 +289,7 @@ def test_the_hook_has_communicators_only_if_nccl_orders_them(here, cuda, keeps_o
     assert any("a call for each peer" in str(w.message) for w in recwarn) == (here.rank == 0 and not keeps_order)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.ranks(4, reason="stages need four ranks")
 @pytest.mark.parametrize("nodes", [[0, 0, 2, 2], [0, 0, 0, 3]], ids=str)
 @pytest.mark.parametrize("options", [{}, {"algorithm": "gossip", "kind": torch.optim.Adam}], ids=["mean", "gossip"])

@@ -79,6 +79,7 @@ def thinning(n):
     return [complete(n), *halves, ring(n), star(n)]
 
 
+@pytest.mark.sampled(4)
 @needs_blocks
 @pytest.mark.usefixtures("small_lattices")
 @pytest.mark.parametrize("overlaps", [False, True])
@@ -105,6 +106,7 @@ def test_only_the_current_blocks_have_a_communicator_and_none_within_a_node(
     torch.testing.assert_close(script.values(), on_cpu.train(range(2 * len(graphs))))
 
 
+@pytest.mark.sampled(2)
 @needs_blocks
 @pytest.mark.usefixtures("small_lattices")
 @pytest.mark.parametrize("per_node", [1, 2])
@@ -160,6 +162,7 @@ def test_a_block_that_does_not_close_is_an_error_on_all_ranks(here, cuda, monkey
         mix_once(mixer, x, 1)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.ranks(4, 7, 8, reason="blocks and groups need four ranks")
 @pytest.mark.usefixtures("small_lattices")
 @pytest.mark.parametrize("compression", [None, torch.bfloat16], ids=str)

@@ -158,6 +158,7 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
         assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize("options", SINGLE_NEIGHBORS, ids=str)
 def test_an_algorithm_of_a_user_takes_norms_over_all_shards(here, mesh, options):
@@ -169,6 +170,7 @@ def test_an_algorithm_of_a_user_takes_norms_over_all_shards(here, mesh, options)
     torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize(("declared", "op"), [(2, "Sum"), (1, "Average"), (1, "Sum")])
 def test_a_norm_may_be_read_between_passes_and_a_sum_needs_declared_ones(here, mesh, declared, op):
@@ -201,6 +203,7 @@ def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, me
     torch.testing.assert_close(first, expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize("compression", ["none", "int4"])
 def test_sharded_replicas_take_late_steps_and_resume_exactly(here, mesh, compression, monkeypatch):
@@ -262,6 +265,7 @@ def test_options_of_the_exchange(here, mesh, options, tolerance):
     torch.testing.assert_close(values(model), expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("kind", "options"), [METHODS[0], METHODS[2], METHODS[6]], ids=str)
 @pytest.mark.usefixtures("own_squares")
 def test_shards_are_exchanged_by_the_rules_of_nccl(here, mesh, replicated, monkeypatch, kind, options):
@@ -292,6 +296,7 @@ def test_mixed_precision_follows_allreduce(here, mesh, dtype):
     torch.testing.assert_close(*results, rtol=0, atol=0.015)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [{"algorithm": "gossip"}, {"graph": "complete"}], ids=str)
 def test_all_shards_clip_by_the_factor_of_the_mean_gradient(here, mesh, replicated, options):
     """An unsharded replica on the first rank of each mesh is the reference."""
@@ -582,6 +587,7 @@ def test_balanced_batches_need_fixed_shares_and_train_the_model_of_one_process(m
     torch.testing.assert_close(values(model), values(expected))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("edit", ["factor", "norm", "one replica", "one shard"])
 def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, mesh, replicated, edit):
     def take_step(step, is_edited):

@@ -72,6 +72,7 @@ def test_statistics_that_a_bad_batch_has_corrupted_are_left_out_of_the_average(h
     assert any("'running_mean' is not finite" in str(warning.message) for warning in recwarn) == (here.rank == 0)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.filterwarnings("ignore:rank . has skipped")
 @pytest.mark.ranks(4, reason="this needs two replicas of two shards")
 @pytest.mark.parametrize(("bad_step", "synchronizes"), [(2, True), (5, False)])

@@ -11,7 +11,7 @@
 #                                           links   the manual's links to other sites; needs internet access
 #                                           unit    tests in one process, docstring examples, and collection of all tests
 #                                           jobs    tests that start jobs
-#                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1 and 7
+#                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1, 6, 7
 #                                           mpich   a sample of the tests of the exchange on a second MPI
 #
 # Environment variables: those of setup.sh, and
@@ -155,9 +155,9 @@ if chosen mpi; then
     else choice=("${sample[@]}"); fi
     enqueue $(((n + 1) / 2)) mpi_tests "mpi-n$n" "$n" tests/mpi "${choice[@]}"
   done
-  if [ ${#sample[@]} = 0 ]; then
-    enqueue 3 mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes"
-  fi
+  # Only the lattice of shards needs six ranks.
+  if [ ${#sample[@]} = 0 ]; then on_six="equals_a_simulated or exchange or resumes"; else on_six=slices_of_a_lattice; fi
+  enqueue 3 mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "$on_six"
   # Thousands of communicators take long to build on so many ranks.
   enqueue 4 mpi_tests mpi-n7 7 "${exchange[@]}" ${sample:+-k "not five_thousand and not store_frees"} "${sample[@]}"
 elif chosen quick; then

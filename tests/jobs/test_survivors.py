@@ -460,6 +460,7 @@ def test_ranks_and_simulated_replicas_go_on_alike(python, simulate, tmp_path, al
     assert replacements == [[0, 2]] * (len(replicas) - 2)
 
 
+@pytest.mark.exhaustive
 def test_survivors_on_a_graph_go_on_sharing_adams_squares(python, tmp_path):
     options = ["--graph", "ring", *SMALL, "--epochs", "3", "--optimizer.name", "adamw", "--lr.base", "0.01"]
     options += ["--on_failure", "continue", "--failures", "2@15,0@20", "--run", tmp_path / "run"]

@@ -68,6 +68,7 @@ def test_a_graph_that_follows_from_what_is_measured(train, tmp_path):
         np.testing.assert_array_equal(values, expected)
 
 
+@pytest.mark.exhaustive
 def test_ada_has_the_neighbors_of_its_formula(train, tmp_path):
     """By messages, on a communicator made anew for each k = 3, 2, 2, 2: the complete graph of 4, then a ring."""
     run = tmp_path / "run"

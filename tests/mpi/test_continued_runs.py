@@ -44,7 +44,7 @@ def test_grown_buffers_survive_runs_that_follow_each_other(here, folder, config,
         torch.testing.assert_close(second.backend.model.get_buffer(name), expected[name])
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["torch.optim.Adam", "Own"])
 def test_states_find_their_parameters_in_other_groups(here, folder, config, kind):
     old = run.build_trainer(config("old", with_optimizer(kind, "vectors_first"), merge=False), here)

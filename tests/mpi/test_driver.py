@@ -124,6 +124,7 @@ def test_a_signal_to_one_rank_stops_the_evaluation_of_all(here, train, folder, m
         assert last_states(folder / "run")[0]["scaler"] == last_states(folder / "whole")[0]["scaler"]
 
 
+@pytest.mark.exhaustive
 def test_all_ranks_together_read_two_test_sets(here, train, monkeypatch):
     keys = []
     read = BatchReader.read

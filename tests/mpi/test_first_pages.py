@@ -48,7 +48,7 @@ def check_checkpoint(variables: dict, path: str) -> None:
         assert all(torch.equal(value, saved[name]) for name, value in model.state_dict().items())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 @pytest.mark.two_ranks_suffice
 def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm):

@@ -172,6 +172,7 @@ def pretended_process_group(here, monkeypatch, store=None):
         yield group
 
 
+@pytest.mark.exhaustive
 @pytest.mark.ranks(4, reason="the interpreter is slow")
 @pytest.mark.timeout(300)
 def test_the_costs_of_the_hook(here, cuda, monkeypatch):
@@ -434,6 +435,7 @@ def test_an_edit_after_clipping_is_noticed_at_once_if_pytorch_counts_it(cuda, na
         script.train([last_step], clip_and_edit)
 
 
+@pytest.mark.exhaustive
 def test_clipping_on_some_ranks_that_changes_nothing_costs_no_second_mean(cuda):
     def measure(script, step):
         script.optimizer.synchronize()

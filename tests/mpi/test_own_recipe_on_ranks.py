@@ -98,7 +98,7 @@ def test_ranks_equal_the_simulator(here, folder, kinds, method, clip_norm):
     assert on_ranks == pytest.approx(simulated, rel=1e-3)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kinds", ["adamw,linear,ignored", "sgd,linear,ignored"])
 @pytest.mark.parametrize("method", [{"algorithm": "gossip"}, RING], ids=str)
 def test_ranks_equal_the_simulator_if_batches_have_no_labels(here, folder, kinds, method):

@@ -339,6 +339,7 @@ def test_loaded_replicas_that_differ_continue_from_their_mean(here, mesh, replic
     torch.testing.assert_close(values(twin), hvd.allreduce(values(model)))
 
 
+@pytest.mark.exhaustive
 def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkeypatch):
     # Two replicas stay too close for the real limit.
     monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.MAX_EXCESS", 0.002)

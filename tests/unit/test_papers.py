@@ -40,7 +40,6 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("path", sorted(PAPERS.glob("*.yaml")), ids=lambda path: path.stem)
 def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)

@@ -84,7 +84,6 @@ def test_a_small_gpu_takes_fewer_replicas_at_a_time(simulate, cuda):
     assert losses == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("first", "second", "settings"), [("cpu", "cuda", ("auto", True)), ("cuda", "cpu", ("tf32", False))]
 )

@@ -102,7 +102,6 @@ def test_late_steps_obey_nccl(here, kind, compression, monkeypatch):
     assert (on_gpu - expected).norm() < (0.1 if compression == "int4" else 1e-5) * expected.norm()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
 def test_a_graph_with_allreduces_step_sizes_obeys_nccl(here, kind, monkeypatch):

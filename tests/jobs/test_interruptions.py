@@ -59,7 +59,7 @@ def test_a_run_resumed_after_the_last_step_of_an_epoch_records_it_in_full(train,
     assert records(run) == records(tmp_path / "whole")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_path, algorithm, number):
@@ -80,7 +80,7 @@ def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_
     assert (newest_checkpoint(run) / "manifest.json").exists()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
     process = start(1, "hvd-gossip", "train", *SMALL, "--epochs", "400", "--data.workers", "1", "--run", tmp_path)
@@ -95,7 +95,7 @@ def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
     assert job.status == 75, job.text
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["forkserver", "spawn"])
 def test_a_script_with_workers_saves_on_sigterm_to_launch_and_resumes_exactly(run, tmp_path, method):
     script = SCRIPTS / "stoppable_loader.py"
@@ -114,6 +114,7 @@ def test_a_script_with_workers_saves_on_sigterm_to_launch_and_resumes_exactly(ru
     torch.testing.assert_close(torch.load(stopped / "final.pt"), torch.load(whole / "final.pt"), rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp_path):
     run = tmp_path / "run"
     train(
@@ -137,6 +138,7 @@ def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp
     assert len(records(run)) == 2 and records(run)[1]["train_loss"] < records(run)[0]["train_loss"]
 
 
+@pytest.mark.exhaustive
 def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     """It goes on from its last checkpoint, and equals the undisturbed run."""
     run, options = tmp_path / "run", [*OPTIONS, "--checkpoint_every", "20"]
@@ -154,7 +156,7 @@ def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     assert_same_run(run, tmp_path / "whole")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_a_simulation_goes_on_within_an_epoch(simulate, tmp_path, algorithm):
     options = ["-n", "4", *OPTIONS[:-2], *SMALL, "--epochs", "2", "--algorithm", algorithm]
@@ -176,6 +178,7 @@ def test_an_asynchronous_run_uses_every_sample_once_though_it_was_saved_in_betwe
     train(2, *options, "--run", run).check()
 
 
+@pytest.mark.exhaustive
 def test_batches_that_workers_have_taken_from_a_shared_order_survive_a_checkpoint(train, tmp_path):
     options = [*SMALL, "--algorithm=adpsgd", "--data.sharding=dynamic", "--data.workers=1", "--data.batch_size=32"]
     options += ["--epochs=1", "--checkpoint_every=20", "--keep_checkpoints=9", "--run", tmp_path]
@@ -188,6 +191,7 @@ def test_batches_that_workers_have_taken_from_a_shared_order_survive_a_checkpoin
     assert len(state["replicas"]["losses"]["values"]) == 45
 
 
+@pytest.mark.exhaustive
 def test_impossible_intervals_are_refused(commands, tmp_path):
     texts = ["0", "x", "-3", "5h", "0min"]
     job = commands(2, *(["train", f"--checkpoint_every={text}", "--run", tmp_path / "run"] for text in texts))
@@ -236,6 +240,7 @@ def test_another_number_of_ranks_goes_on_from_the_mean(train, simulate, of_four_
     assert abs(simulated["train_loss"] - lines[2]["train_loss"]) < 1e-4
 
 
+@pytest.mark.exhaustive
 def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
     """With a learning rate of almost zero the model stays where it starts."""
     options = [
@@ -258,7 +263,7 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
     assert job.status == 2 and "Expected a folder written by hvd-gossip train" in job.err
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(6, shift=4)
 @pytest.mark.parametrize(
     ("algorithm", "length", "backend"),
     [

@@ -63,6 +63,7 @@ def check_fitted(trainer, length):
         assert trainer.optimizers[0].gossip.mixer.schedule.name == f"ada:k0={max(2, hvd.size() - 1)},{length}"
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("options", "length", "steps"),
     [
@@ -83,6 +84,7 @@ def test_ada_goes_from_the_complete_graph_to_the_ring(options, length, steps):
     assert heard == dense_then_ring(*steps)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("gossip", "graph"),
     [
@@ -141,6 +143,7 @@ def save(folder, step, **options):
     return folder / f"step={step}.ckpt"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before the epoch ended")
 @pytest.mark.parametrize(("step", "steps"), [(2, (2, 8)), (4, (0, 8)), (6, (0, 6))])
 def test_a_resumed_run_keeps_its_length(folder, step, steps):

@@ -143,7 +143,7 @@ def test_shards_exchange_the_slices_of_a_lattice(here, mesh):
     torch.testing.assert_close(values(model), simulated_values(sim, mesh["replicate"].get_local_rank()))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(7, shift=2)
 @pytest.mark.parametrize(("kind", "options"), METHODS, ids=str)
 @pytest.mark.usefixtures("own_squares")
 def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
@@ -158,6 +158,7 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
         assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize("options", SINGLE_NEIGHBORS, ids=str)
 def test_an_algorithm_of_a_user_takes_norms_over_all_shards(here, mesh, options):
@@ -169,6 +170,7 @@ def test_an_algorithm_of_a_user_takes_norms_over_all_shards(here, mesh, options)
     torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize(("declared", "op"), [(2, "Sum"), (1, "Average"), (1, "Sum")])
 def test_a_norm_may_be_read_between_passes_and_a_sum_needs_declared_ones(here, mesh, declared, op):
@@ -190,6 +192,7 @@ def test_a_norm_may_be_read_between_passes_and_a_sum_needs_declared_ones(here, m
         torch.testing.assert_close(accumulate(reads=True), accumulate(reads=False))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("compression", "tolerance"), [("auto", 1e-9), ("int4", 0.05)])
 def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, mesh, compression, tolerance):
     model, optimizer = distributed(mesh, compression=compression)
@@ -200,6 +203,7 @@ def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, me
     torch.testing.assert_close(first, expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("replicated")
 @pytest.mark.parametrize("compression", ["none", "int4"])
 def test_sharded_replicas_take_late_steps_and_resume_exactly(here, mesh, compression, monkeypatch):
@@ -246,6 +250,7 @@ def test_sharded_replicas_share_their_second_moments(here, mesh):
         torch.testing.assert_close(found, expected, rtol=(17 / 16) ** 2 - 1, atol=0)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("options", "tolerance"),
     [({"transport": "gloo"}, 1e-9), ({"compression": torch.bfloat16}, 1e-9), ({"group_size": 1}, 1e-9)],
@@ -260,6 +265,7 @@ def test_options_of_the_exchange(here, mesh, options, tolerance):
     torch.testing.assert_close(values(model), expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("kind", "options"), [METHODS[0], METHODS[2], METHODS[6]], ids=str)
 @pytest.mark.usefixtures("own_squares")
 def test_shards_are_exchanged_by_the_rules_of_nccl(here, mesh, replicated, monkeypatch, kind, options):
@@ -276,6 +282,7 @@ def test_shards_are_exchanged_by_the_rules_of_nccl(here, mesh, replicated, monke
         torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_mixed_precision_follows_allreduce(here, mesh, dtype):
     results = []
@@ -289,6 +296,7 @@ def test_mixed_precision_follows_allreduce(here, mesh, dtype):
     torch.testing.assert_close(*results, rtol=0, atol=0.015)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [{"algorithm": "gossip"}, {"graph": "complete"}], ids=str)
 def test_all_shards_clip_by_the_factor_of_the_mean_gradient(here, mesh, replicated, options):
     """An unsharded replica on the first rank of each mesh is the reference."""
@@ -331,6 +339,7 @@ def test_loaded_replicas_that_differ_continue_from_their_mean(here, mesh, replic
     torch.testing.assert_close(values(twin), hvd.allreduce(values(model)))
 
 
+@pytest.mark.exhaustive
 def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkeypatch):
     # Two replicas stay too close for the real limit.
     monkeypatch.setattr("hvd_gossip.algorithms.feedback.gain.MAX_EXCESS", 0.002)
@@ -345,6 +354,7 @@ def test_all_shards_have_the_same_cap_of_the_gain(here, mesh, replicated, monkey
     assert all(other == caps for other in here.allgather(caps))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [{"graph": "complete"}, {}, {"compression": "int4"}], ids=str)
 def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh, options):
     model = sharded(mesh)
@@ -452,6 +462,7 @@ def test_a_state_above_2_gib_is_broadcast(here, initialized):
 RESUMED = [("adamw", {}), ("adamw", {"compression": "int4"}), METHODS[0], METHODS[3], METHODS[7], METHODS[14]]
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(("kind", "options"), RESUMED, ids=str)
 def test_a_stopped_job_resumes_bit_for_bit(here, mesh, folder, kind, options):
     model, optimizer = distributed(mesh, kind, **options)
@@ -492,6 +503,7 @@ class Custom(torch.optim.SGD):
         return super().step(closure)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_the_gradients_of_a_custom_optimizer_are_averaged(here, mesh, algorithm):
     model = sharded(mesh, seed=mesh["replicate"].get_local_rank())
@@ -504,6 +516,7 @@ def test_the_gradients_of_a_custom_optimizer_are_averaged(here, mesh, algorithm)
     assert all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -575,6 +588,7 @@ def test_balanced_batches_need_fixed_shares_and_train_the_model_of_one_process(m
     torch.testing.assert_close(values(model), values(expected))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("edit", ["factor", "norm", "one replica", "one shard"])
 def test_an_edit_of_sharded_gradients_is_harmless_or_refused_on_all_ranks(here, mesh, replicated, edit):
     def take_step(step, is_edited):

@@ -13,7 +13,9 @@ DOUBLING = "ada_feedback:target=1e-12"
 
 
 def simulate(run, n, epochs, options="", graph=DOUBLING):
-    main(f"simulate -n {n} --task digits --graph {graph} --epochs {epochs} --run {run} {options}".split())
+    # Only graphs and rates matter here, and the evaluation of each replica would take most of the time.
+    task = "--task digits --model mlp --evaluate averaged"
+    main(f"simulate -n {n} {task} --graph {graph} --epochs {epochs} --run {run} {options}".split())
     return log.read(run / "metrics.jsonl")
 
 
@@ -21,6 +23,7 @@ def neighbors(records):
     return [record["neighbors_per_step"] for record in records]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("n", "graph", "expected"),
     [(16, DOUBLING, [8, 15]), (24, DOUBLING, [8, 16]), (6, DOUBLING, [5, 5]), (16, f"{DOUBLING},k_max=6", [6, 6])],
@@ -34,6 +37,7 @@ def test_keep_epochs_keeps_k_within_the_new_bounds(tmp_path, n, graph, expected)
     assert [record["lr"] for record in records[2:]] == pytest.approx([0.01 * (k + 1) for k in expected])
 
 
+@pytest.mark.exhaustive
 def test_k_starts_anew_without_keep_epochs_and_after_another_graph(tmp_path):
     simulate(tmp_path / "first", 16, 2)
     assert neighbors(simulate(tmp_path / "second", 16, 1, f"--init_from {tmp_path / 'first'}")) == [2]

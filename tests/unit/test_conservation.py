@@ -78,6 +78,7 @@ NO_GRADIENT = [
 ]
 
 
+@pytest.mark.sampled(4, shift=1)
 @pytest.mark.parametrize("entry", [*NO_GRADIENT, "push_sum", "push_sum:stale=true", "push_diging"])
 def test_without_a_rate_the_mean_stays(entry: str) -> None:
     graph = {"allreduce": "complete", "d2": "ring:weights=lazy"}.get(entry, "ring")
@@ -104,6 +105,7 @@ DIRECTED = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", DIRECTED)
 @pytest.mark.parametrize("entry", ["push_sum", "push_sum:stale=true", "push_diging"])
 def test_push_sum_keeps_the_sum_of_numerators_and_of_weights(entry: str, graph: str) -> None:
@@ -123,6 +125,7 @@ def test_push_sum_keeps_the_sum_of_numerators_and_of_weights(entry: str, graph: 
         assert (after - before + RATE * moved.sum(0)).abs().max() < 1e-12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", ["star", "uneven", "changing"])
 def test_without_the_weights_the_mean_would_be_lost(graph: str) -> None:
     """The weights are not idle: on uneven graphs they differ from 1, and x = z/w still agrees on the even mean."""
@@ -131,6 +134,7 @@ def test_without_the_weights_the_mean_would_be_lost(graph: str) -> None:
     assert (points.x[-1] - points.x[0].mean(0)).abs().max() < 1e-12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", ["ring", "random_ring", "exponential"])
 @pytest.mark.parametrize("entry", ["gradient_tracking", "gradient_tracking:order=atc", "push_diging"])
 def test_the_mean_of_what_is_tracked_is_that_of_all_gradients(entry: str, graph: str) -> None:
@@ -160,7 +164,7 @@ def test_chocos_error_feedback_keeps_what_was_not_sent(compressor: str) -> None:
         assert (left.norm(dim=1) <= news.norm(dim=1) * (1 + 1e-12)).all(), "the compressor is a contraction"
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("compressor", COMPRESSORS[:3])
 def test_choco_without_a_rate_agrees_on_the_mean(compressor: str) -> None:
     """Error feedback sends everything in the end: replicas agree exactly, though each message leaves most out."""

@@ -127,6 +127,7 @@ def product(topology, values):
     return torch.from_numpy(topology.matrix().toarray()).to(wide) @ values.to(wide)
 
 
+@pytest.mark.sampled(6, shift=5)
 @pytest.mark.parametrize("seed", range(60))
 def test_the_sliced_average_equals_the_dense_product(seed):
     rng = np.random.default_rng(seed)
@@ -143,6 +144,7 @@ def test_the_sliced_average_equals_the_dense_product(seed):
     assert sum(sum(backend.sent.values()) for backend in backends) == counted.sum()
 
 
+@pytest.mark.sampled(5)
 @needs_compiler
 @pytest.mark.parametrize("seed", range(12))
 def test_the_bits_depend_neither_on_nodes_nor_on_pieces_and_are_those_of_the_simulator(seed):
@@ -188,6 +190,7 @@ def test_no_rank_sends_more_than_three_models_or_two_with_compression():
             assert volume(topology, 10**6, torch.float32, compression, nodes).bytes.max() <= most * 4 * 10**6, (n, k)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("seed", range(20))
 def test_blocks_follow_the_nodes_and_lie_within_those_of_denser_lattices(seed):
     rng = np.random.default_rng(seed)
@@ -266,6 +269,7 @@ def windows(name, monkeypatch, topology, terms, dtype):
         return torch.cat([block.compute(terms[block.sources], dtype) for block in blocks])
 
 
+@pytest.mark.sampled(10, shift=6)
 @needs_compiler
 @pytest.mark.parametrize("seed", range(10))
 def test_triton_gives_the_bits_of_the_cpu(seed, monkeypatch):
@@ -278,6 +282,7 @@ def test_triton_gives_the_bits_of_the_cpu(seed, monkeypatch):
     assert torch.equal(WindowMeans(topology.lattice, 0, topology.n).compute(terms, dtype), expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
 @pytest.mark.parametrize("sent", [torch.float32, torch.bfloat16], ids=str)
 def test_equal_replicas_stay_equal_and_a_non_finite_value_reaches_only_its_neighbors(name, sent, monkeypatch):

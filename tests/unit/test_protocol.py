@@ -266,7 +266,7 @@ def partitions(n: int) -> list[tuple[int, ...]]:
     return [p for p in itertools.product(range(n), repeat=n) if all(p[i] <= max((-1, *p[:i])) + 1 for i in range(n))]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7, shift=3)
 @pytest.mark.parametrize("nodes", [*partitions(2), *partitions(3)])
 def test_every_wish_on_every_layout(nodes: tuple[int, ...]) -> None:
     """Each learner wants any one partner, on any node, while every owner updates its x once."""
@@ -295,6 +295,7 @@ def test_four_learners(nodes: tuple[int, ...]) -> None:
     assert all(search(World(nodes, wishes)) > 10 for wishes in WISHES.values())
 
 
+@pytest.mark.exhaustive
 def test_two_wishes_and_an_update_each() -> None:
     assert search(World((0, 0, 1), [(1, 2), (2, 0), (0, 1)], updates=1)) > 1000
 

@@ -46,6 +46,7 @@ def saved(run="run"):
     return [position for position, _ in checkpoint.complete_checkpoints(Path(run, "checkpoints"))]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "models"),
     [
@@ -65,6 +66,7 @@ def test_the_bytes_between_two_nodes(options, models):
     assert 8 * record["inter_node_bytes_per_step"] == models * MODEL
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("algorithm", ["gossip", "mean", "adpsgd", "choco --graph ring"])
 def test_no_byte_leaves_a_single_node_and_all_leave_a_node_of_one_replica(algorithm):
     layouts = [simulate(f"--algorithm {algorithm} --clock.ranks_per_node {size}", 4, str(size)) for size in (4, 2, 1)]
@@ -78,6 +80,7 @@ def test_figures_per_step_count_the_steps_of_the_survivors():
     assert (record["steps_taken"], record["neighbors_per_step"], record["bytes_per_step"]) == (8, 2, 2 * MODEL)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("step", [3, 4])
 def test_a_simulation_resumes_exactly_after_deaths_in_the_same_epoch(step):
     options = "--graph ring --failures 1@2,5@3 --checkpoint_every 1 --keep_checkpoints 99"
@@ -107,6 +110,7 @@ def test_a_simulation_of_format_4_continues_within_its_epoch(monkeypatch):
     assert {name: record[name] for name in expected} == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["gossip", "adpsgd"])
 def test_checkpoints_within_an_epoch_follow_the_clock_by_default_and_change_nothing(monkeypatch, algorithm):
     options = f"--algorithm {algorithm} --keep_checkpoints 9"

@@ -16,6 +16,8 @@ from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.job_script import job_script
 from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.dbench import papers
+from hvd_gossip.dbench.time_limit import TimeLimit, TimeLimitError
+from hvd_gossip.membership.messages import STOPPED_STATUS
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils import allocator, plotting
 from hvd_gossip.utils.options import to_dataclass
@@ -151,10 +153,11 @@ def recommend(arguments: Any) -> None:
 
 def dbench(arguments: Any) -> None:
     """Run what is unfinished of an experiment; the exit status is 1 if a run fails."""
+    limit = TimeLimit(arguments.time_limit)
     path = papers.find(arguments.experiment)
     scales = parse_scales(arguments.scales or [])
     if arguments.copy is not None:
-        if arguments.dry_run or scales or arguments.repeat_outdated:
+        if arguments.dry_run or scales or arguments.repeat_outdated or arguments.time_limit:
             raise ValueError("--copy runs nothing, so it cannot be combined with other options.")
         target = Path(arguments.copy).expanduser()
         papers.copy(path, target)
@@ -169,7 +172,11 @@ def dbench(arguments: Any) -> None:
     if arguments.dry_run:
         execute.dry_run(experiment)
         return
-    failed = execute.run(experiment, lambda text: print(text, flush=True), arguments.repeat_outdated)
+    try:
+        failed = execute.run(experiment, lambda text: print(text, flush=True), arguments.repeat_outdated, limit)
+    except TimeLimitError:
+        print("hvd-gossip: stopped by --time_limit. Run the same command to resume the experiment.", file=sys.stderr)
+        sys.exit(STOPPED_STATUS)
     print(printable(f"experiment folder: {experiment.path}"))
     if not experiment.tune_only:
         extension = f" --extension {shell_path(Path(experiment.extension))}" if experiment.extension else ""

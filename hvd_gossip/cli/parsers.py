@@ -290,6 +290,12 @@ def dbench_parser() -> Parser:
         help="after an edit of the extension or of an implementation, move the runs that depend on it to the subfolder "
         "outdated, and train them again (default: list them and stop)",
     )
+    parser.add_option(
+        "--time_limit",
+        type=PositiveFloat | None,
+        help="stop after this many minutes with exit status 75, and start no run that is expected to end later; runs "
+        "that are still going save a checkpoint (default: no limit)",
+    )
     parser.add_option("--copy", type=str | None, help="copy the experiment to this new file for editing, and exit")
     parser.add_option(
         "--dry_run",

@@ -20,6 +20,7 @@ from hvd_gossip.dbench.launch import (
     simulation_arguments,
 )
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
+from hvd_gossip.dbench.time_limit import TimeLimit, TimeLimitError
 from hvd_gossip.tasks.source_files import source_digests
 from hvd_gossip.tasks.user_task import check_file
 from hvd_gossip.train import setup
@@ -63,13 +64,16 @@ class EndedRun(NamedTuple):
     running: dict[str, float]
 
 
-def run(experiment: Experiment, progress: Progress = print, repeats_outdated: bool = False) -> list[RunSpec]:
+def run(
+    experiment: Experiment, progress: Progress = print, repeats_outdated: bool = False, limit: TimeLimit | None = None
+) -> list[RunSpec]:
     """Run all unfinished runs of an experiment.
 
     Args:
         experiment: as `experiment_file.read` returns it.
         progress: called with a line before runs start, and with the time that is left when one of them ends.
         repeats_outdated: whether to move runs aside that an edit has outdated, and to train them again.
+        limit: when to stop (default: never). Runs that are still going then save a checkpoint.
 
     Returns:
         The runs that failed.
@@ -77,7 +81,9 @@ def run(experiment: Experiment, progress: Progress = print, repeats_outdated: bo
     Raises:
         ValueError: data is missing, or the folder is in use by another job, holds another experiment, or holds
             outdated runs that shall not be repeated.
+        TimeLimitError: runs are left at the limit.
     """
+    limit = limit or TimeLimit()
     folder = experiment.path
     if is_simulated(experiment):
         prepare_simulations()
@@ -91,7 +97,7 @@ def run(experiment: Experiment, progress: Progress = print, repeats_outdated: bo
             if any(experiment.grid(name).is_tuned for name in experiment.implementations):
                 progress("trying learning rates" if specs[0].is_tuning else "training with the best learning rates")
             seen.update((spec.folder, spec.is_tuning) for spec in specs)
-            failed += run_all(experiment, specs, progress)
+            failed += run_all(experiment, specs, progress, limit)
         searches = tuning.searches(experiment)
         for (name, n), found in searches.items():
             if experiment.tune_only and found.scores:
@@ -258,7 +264,7 @@ def lock(experiment: Experiment, folder: Path, progress: Progress = print, repea
     return file
 
 
-def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress) -> list[RunSpec]:
+def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress, limit: TimeLimit) -> list[RunSpec]:
     """Run those of the given runs that are unfinished, and return those that failed."""
     unfinished = [spec for spec in specs if not is_complete(spec.folder)]
     finished = len(specs) - len(unfinished)
@@ -270,8 +276,10 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
         runs = counted(len(unfinished), "run")
         progress(f"starting {runs}, {min(jobs, len(unfinished))} at a time; the first log is {log_path(unfinished[0])}")
     to_do = {spec.name: work_left(experiment, spec) for spec in unfinished}
+    # The rest of a resumed run does not tell how long a whole one takes.
+    resumed = {spec.name for spec in unfinished if log.read(spec.folder / "metrics.jsonl")}
     work_done = seconds_spent = 0.0
-    with contextlib.closing(run_at_once(experiment, unfinished)) as ended_runs:
+    with contextlib.closing(run_at_once(experiment, unfinished, limit)) as ended_runs:
         for index, (spec, status, seconds, running) in enumerate(ended_runs, start=1):
             work = to_do.pop(spec.name)
             if has_diverged(spec.folder):
@@ -285,6 +293,8 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
                 # Runs that ended early would make the others seem short.
                 work_done += work
                 seconds_spent += seconds
+                if spec.name not in resumed:
+                    limit.add(work, seconds)
             text = f"{finished + index}/{len(specs)}  {spec.name}  {result} in {duration(seconds)}"
             if work_done and to_do:
                 pace = seconds_spent / work_done
@@ -311,17 +321,23 @@ def work_left(experiment: Experiment, spec: RunSpec) -> float:
     return work if is_simulated(experiment) else work / spec.n
 
 
-def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[EndedRun]:
-    """Run several at the same time, and yield each when it ends; closing the generator ends the others."""
+def run_at_once(experiment: Experiment, specs: Sequence[RunSpec], limit: TimeLimit) -> Generator[EndedRun]:
+    """Run several at the same time, and yield each when it ends; closing the generator ends the others.
+
+    Raises:
+        TimeLimitError: the time is over, or the next run would not finish in it.
+    """
     waiting, running = list(specs), list[tuple[RunSpec, LaunchedCommand | Simulation, float]]()
     jobs = count_jobs(experiment)
     try:
         while waiting or running:
-            while waiting and len(running) < jobs:
+            while waiting and len(running) < jobs and limit.has_room(work_left(experiment, waiting[0])):
                 spec = waiting.pop(0)
                 check_code(experiment, [spec])
                 outdated.prepare_start(experiment, spec)
                 running.append((spec, start_run(experiment, spec, jobs), time.monotonic()))
+            if limit.is_over or not running:
+                raise TimeLimitError
             time.sleep(POLL_SECONDS)
             for entry in [entry for entry in running if entry[1].poll() is not None]:
                 running.remove(entry)

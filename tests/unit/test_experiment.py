@@ -116,7 +116,7 @@ def test_finished_runs_are_passed_over(tmp_path, capsys):
 def time_estimates(monkeypatch, experiment, ended_runs):
     """Return the ends of the progress lines for runs that end as given."""
 
-    def run_at_once(experiment, specs):
+    def run_at_once(experiment, specs, limit):
         for ended in ended_runs:
             if ended.status == 0:
                 shutil.rmtree(ended.spec.folder, ignore_errors=True)
@@ -126,7 +126,7 @@ def time_estimates(monkeypatch, experiment, ended_runs):
     monkeypatch.setattr(execute, "run_at_once", run_at_once)
     experiment.path.mkdir(exist_ok=True)
     lines = []
-    execute.run_all(experiment, run_specs(experiment), lines.append)
+    execute.run_all(experiment, run_specs(experiment), lines.append, execute.TimeLimit())
     return [line.rpartition(" in ")[2] for line in lines[1:]]
 
 
@@ -445,7 +445,7 @@ def test_a_folder_of_an_earlier_release_keeps_its_criterion_its_epochs_and_its_a
 
 @pytest.mark.parametrize(("extend", "tried", "best"), [(0, 2, 0.2), (1, 3, 0.4), (5, 5, 0.8)])
 def test_a_best_rate_at_the_edge_is_told_or_extends_the_grid(tmp_path, monkeypatch, extend, tried, best):
-    def train(experiment, specs):
+    def train(experiment, specs, limit):
         for spec in specs:
             pretend(spec, loss=abs(spec.learning_rate - 0.8))
             yield execute.EndedRun(spec, 0, 1.0, {})

@@ -25,7 +25,7 @@ def started(tmp_path, monkeypatch):
     Path("file.yaml").write_text(yaml.safe_dump(EXPERIMENT, sort_keys=False))
     epochs = {}
 
-    def run_all(experiment, specs, progress):
+    def run_all(experiment, specs, progress, limit):
         epochs.update({spec.name: spec.options["epochs"] for spec in specs})
         return []
 

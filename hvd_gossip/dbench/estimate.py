@@ -20,7 +20,6 @@ from hvd_gossip.train.backends import device as devices, evaluation
 from hvd_gossip.train.backends.computation import Computation
 from hvd_gossip.train.backends.task_model import build_model
 from hvd_gossip.train.backends.trial_passes import training_batch
-from hvd_gossip.train.backends.vmap_defaults import with_vmap_defaults
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.own_recipe import local_optimizer
 from hvd_gossip.utils import allocator
@@ -92,8 +91,6 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             data = given.task, repr(given.data)
             config, task = budgets.resolved(given, spec.n, samples.get(data))
             samples[data] = task
-            if is_simulated:
-                config = with_vmap_defaults(given, config, task.recipe)
             assert config.epochs
             size = (config.data.batch_size or 1) * (min(spec.n, BATCHED_REPLICAS) if is_simulated else 1)
             workload = repr((data, config.model, config.optimizer.name, size))

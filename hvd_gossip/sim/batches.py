@@ -132,7 +132,7 @@ def memory_order(tensor: Tensor) -> tuple[int, ...]:
     """Return the strides that results computed from a tensor inherit, or () if they are contiguous."""
     if tensor.layout != torch.strided or tensor.is_contiguous():
         return ()
-    dense = torch.empty_like(tensor)
+    dense = tensor if tensor.is_contiguous(memory_format=torch.channels_last) else torch.empty_like(tensor)
     return () if dense.is_contiguous() else dense.stride()
 
 

@@ -230,7 +230,7 @@ class Gradients:
         watch = AutogradWatch()
         self.stack.has_lost_assignment = False
         randomness = "different" if masks or self.randomness == "different" else "error"
-        with self.stack.batched_attention(), ReplicaMasks(masks, generators) if masks else nullcontext():
+        with self.stack.batching(), ReplicaMasks(masks, generators) if masks else nullcontext():
             losses = vmap(self._loss, randomness=randomness)(point, state, *batch, watch=watch)
         if watch.question:
             raise LostEffectError(f"the model or a backward hook uses {watch.question}, which vmap hides")

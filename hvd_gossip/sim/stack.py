@@ -18,6 +18,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.layout import Layout
+from hvd_gossip.sim.channels_last import ChannelsLast, has_channels_last
 from hvd_gossip.sim.saved_replicas import saved_replicas, stacked_view
 from hvd_gossip.sim.template import Template
 from hvd_gossip.utils.batches import call_model, copy_batch
@@ -68,6 +69,7 @@ class Stack:
         self.changes: list[list[Change]] = [[] for _ in range(n)]
         self.has_lost_assignment = False
         self.find_common: Callable[[], Sequence[Tensor]] = tuple
+        self._has_channels_last = has_channels_last(model.parameters())
         self.layout = Layout(list(trained.values()))
         self.buffers = self.allocate()
         self.parameters = dict(zip(trained, self.views(self.buffers), strict=True))
@@ -190,12 +192,15 @@ class Stack:
         def run(parameters: Mapping[str, Tensor], state: Mapping[str, Tensor]) -> Any:
             return call_model(partial(self.call_with, {**parameters, **state}), self.model, inputs)
 
-        with self.batched_attention():
+        with self.batching():
             return vmap(run)(self.point(rows), self.module_buffers_of(rows))
 
-    def batched_attention(self) -> AbstractContextManager[Any]:
-        """Return a context that avoids fused CPU attention, for which vmap would warn and loop over the replicas."""
-        return sdpa_kernel(SDPBackend.MATH) if self.buffers[0].is_cpu else nullcontext()
+    def batching(self) -> AbstractContextManager[Any]:
+        """Return the context in which `vmap` runs the model."""
+        if self.buffers[0].is_cpu:
+            # With fused attention, vmap would warn and loop over the replicas.
+            return sdpa_kernel(SDPBackend.MATH)
+        return ChannelsLast() if self._has_channels_last else nullcontext()
 
     def point(self, rows: Rows | int) -> dict[str, Tensor]:
         """Return the parameters of the given replicas, by name."""
@@ -216,7 +221,9 @@ class Stack:
         total = 0.0
         for buffer in (*self.buffers, *self._changed_frozen()):
             dtype = torch.complex128 if buffer.is_complex() else torch.float64
-            for piece in buffer.split(max(1, (1 << 20) // self.n), dim=1):
+            # A CPU needs pieces that fit its cache, and a GPU few waits.
+            count = 1 << 20 if buffer.is_cpu else 1 << 25
+            for piece in buffer.split(max(1, count // self.n), dim=1):
                 value = piece.to(dtype)
                 # Equal replicas are at distance 0, whatever their mean is rounded to.
                 value = subtract(value, value[0])

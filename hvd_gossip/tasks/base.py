@@ -110,8 +110,8 @@ class Recipe:
         workers: the largest useful number of data loader workers. A rank starts as many as it has spare cores for.
         seed_batches: whether `Task.augment` runs in the workers, with a seed for each batch. Otherwise, it runs in the
             training process, with one generator per replica.
-        vmap_on_gpu: whether a simulation on a GPU ignores `channels_last` and uses tf32 for the precision auto, so that
-            `torch.func.vmap` can compute replicas together. This suits models that are too small to keep a GPU busy.
+        vmap_on_gpu: whether a simulation on a GPU computes as many replicas together as fit its memory, in any
+            precision and memory format. This suits models that are too small to keep a GPU busy.
         by_model: the `lr` and `max_lr` of models that need their own, as in `{"gpt": {"lr": 0.1}}`.
         accumulation: number of batches whose gradients a replica accumulates for one step.
         steps_per_epoch: number of steps in an epoch, or 0 for one pass over the training set.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import hashlib
 from functools import cache, cached_property
+from itertools import starmap
 from pathlib import Path
 
 import numpy as np
@@ -15,8 +16,10 @@ from torch import Tensor
 from hvd_gossip.tasks.base import DataSummary, Task, large_recipe, numbered_classes, take_rows
 from hvd_gossip.tasks.datasets import Augment
 from hvd_gossip.tasks.folder import find_folder, find_place
-from hvd_gossip.tasks.images import ByteImages, image_task, normalized_bytes
+from hvd_gossip.tasks.images import ByteImages, image_task, look_up, normalized_bytes
 from hvd_gossip.tasks.pickled_arrays import ArrayUnpickler, PickledArray, as_text
+from hvd_gossip.tasks.resident import Draws, ResidentReader
+from hvd_gossip.utils.accelerator import to_device
 from hvd_gossip.utils.compiled import load_library
 
 __all__ = ["TRAIN_FILES", "cifar10", "random_crop_and_flip", "read_batch"]
@@ -120,6 +123,27 @@ class TrainingImages(ByteImages):
         tensors = (inputs, self.pixels, torch.from_numpy(rows), *moves, *map(torch.from_numpy, self._levels))
         functions.crop_images(*(ctypes.c_void_p(tensor.data_ptr()) for tensor in tensors), ctypes.c_int64(len(rows)))
         return inputs, labels
+
+    def resident_reader(self, augment: Augment | None, device: torch.device) -> ResidentReader | None:
+        """Return a reader on a GPU, which also applies the task's own crop."""
+        if augment is not random_crop_and_flip or "inputs" in vars(self):
+            return super().resident_reader(augment, device)
+        side = 32 + 2 * PADDING
+        background = torch.from_numpy(abs(self.values).argmin(axis=1)).to(device, torch.uint8)
+        padded = background.repeat(len(self.pixels), side, side, 1)
+        padded[:, PADDING:-PADDING, PADDING:-PADDING] = self.pixels.permute(0, 2, 3, 1).to(device)
+        labels = self.labels.to(device)
+        levels = torch.from_numpy(self._levels[0]).to(device)
+        steps = torch.arange(32, device=device)
+
+        def read(indices: Tensor, draws: Draws) -> tuple[Tensor, Tensor]:
+            moves = zip(*starmap(draw_moves, draws), strict=True)
+            rows, tops, lefts, flipped = to_device(torch.stack([indices, *map(torch.cat, moves)]), device)
+            ys = tops[:, None] + steps
+            xs = lefts[:, None] + torch.where(flipped[:, None].bool(), 31 - steps, steps)
+            return look_up(levels, padded[rows[:, None, None], ys[:, :, None], xs[:, None, :]]), labels[rows]
+
+        return read
 
     def _crop_with_numpy(self, rows: np.ndarray, tops: np.ndarray, lefts: np.ndarray, flipped: np.ndarray) -> Tensor:
         levels, background = self._levels

@@ -13,8 +13,11 @@ from torch import Tensor, nn
 
 from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.tasks.base import LabeledSamples, Task, take_rows
+from hvd_gossip.tasks.datasets import Augment
+from hvd_gossip.tasks.resident import Draws, ResidentReader
+from hvd_gossip.utils.accelerator import to_device
 
-__all__ = ["ByteImages", "Images", "image_models", "image_task", "normalize_pair", "normalized_bytes"]
+__all__ = ["ByteImages", "Images", "image_models", "image_task", "look_up", "normalize_pair", "normalized_bytes"]
 
 CACHED_IMAGES = 32
 """Images that are processed at once, so that temporary arrays stay in the processor's cache."""
@@ -58,6 +61,20 @@ class ByteImages(Images):
             return super().__getitems__(indices)
         return self._normalize(self.pixels.numpy()[indices]), take_rows(self.labels, indices)
 
+    def resident_reader(self, augment: Augment | None, device: torch.device) -> ResidentReader | None:
+        """Return a reader on a GPU, unless the images are augmented, or a script may have changed them."""
+        if augment is not None or "inputs" in vars(self):
+            return None
+        pixels = self.pixels.permute(0, 2, 3, 1).to(device)
+        labels = self.labels.to(device)
+        values = torch.from_numpy(self.values).to(device)
+
+        def read(indices: Tensor, _: Draws) -> tuple[Tensor, Tensor]:
+            rows = to_device(indices, device)
+            return look_up(values, pixels[rows]), labels[rows]
+
+        return read
+
     def _normalize(self, pixels: np.ndarray) -> Tensor:
         inputs = np.empty(pixels.shape, np.float32)
         for start in range(0, len(pixels), CACHED_IMAGES):
@@ -65,6 +82,13 @@ class ByteImages(Images):
             for channel, values in enumerate(self.values):
                 inputs[rows, channel] = values.take(pixels[rows, channel], mode="wrap")
         return torch.from_numpy(inputs)
+
+
+def look_up(values: Tensor, pixels: Tensor) -> Tensor:
+    """Return the normalized images of bytes that have the shape [samples, height, width, channels]."""
+    starts = torch.arange(0, values.numel(), values.shape[1], dtype=torch.int32, device=values.device)
+    found = values.flatten().index_select(0, (pixels + starts).flatten())
+    return found.view(pixels.shape).permute(0, 3, 1, 2)
 
 
 def normalized_bytes(pixels: np.ndarray) -> np.ndarray:

@@ -12,6 +12,7 @@ from torch import Tensor
 from hvd_gossip.tasks.base import Samples, Task, check_one_for_each, take_rows
 from hvd_gossip.tasks.datasets import Augment, fetch, fetch_augmented
 from hvd_gossip.tasks.metrics import adapted
+from hvd_gossip.tasks.resident import ResidentReader, resident_reader
 
 __all__ = ["SelectedSamples", "choose_validation", "fixed_subset", "hold_out", "take_part"]
 
@@ -38,6 +39,12 @@ class SelectedSamples:
         self, indices: list[int], augment: Augment | None, generator: torch.Generator
     ) -> tuple[Tensor, Tensor]:
         return fetch_augmented(self.samples, take_rows(self.indices, indices).tolist(), augment, generator)
+
+    def resident_reader(self, augment: Augment | None, device: torch.device) -> ResidentReader | None:
+        read = resident_reader(self.samples, augment, device)
+        if read is None:
+            return None
+        return lambda indices, draws: read(self.indices[indices], draws)
 
 
 def hold_out(task: Task, part: float, seed: int) -> Task:

@@ -23,7 +23,7 @@ from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
 from hvd_gossip.train.backends.mpi_balanced import BalancedMPIBackend
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
-from hvd_gossip.train.backends.vmap_defaults import with_vmap_defaults
+from hvd_gossip.train.backends.vmap_defaults import with_stored_format
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.run_folder import CONFIG, choose_part
@@ -154,7 +154,7 @@ def simulate(config: TrainConfig) -> Path:
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
     parts = setup.build(config, n)
-    parts = parts._replace(config=with_vmap_defaults(config, parts.config, parts.task.recipe))
+    parts = parts._replace(config=with_stored_format(config, parts.config, parts.task.recipe))
     parts = parts._replace(name=name_of(typed, parts.config))
     configuration.check_simulated(parts.config)
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend

@@ -9,6 +9,7 @@ from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout, check_same_layout, check_same_settings
+from hvd_gossip.train.backends.resident_loading import ResidentLoader
 from hvd_gossip.train.extension import loaded_files
 from hvd_gossip.train.optimizers import closest_builtin
 from hvd_gossip.train.process_group import from_first
@@ -95,7 +96,10 @@ class RunStart:
         is_fitted = config.data.workers is None and backend.task.recipe.workers
         if workers or is_fitted or not backend.computation.is_plain or config.precision != "fp32":
             reason = " (fitted to the spare cores)" if is_fitted else ""
-            say(f"computing with {backend.computation}; data loader workers: {workers}{reason}", always=True)
+            loading = f"data loader workers: {workers}{reason}"
+            if isinstance(backend.loader, ResidentLoader):
+                loading = "the data is kept on the GPU"
+            say(f"computing with {backend.computation}; {loading}", always=True)
         say(backend.describe_method())
         say(learning_rate)
         if unscored := backend.unscored:

@@ -73,6 +73,7 @@ __all__ = [
     "is_flattening_optimizer_state",
     "is_fsdp1_parameter",
     "is_in_backward",
+    "is_in_one_transform",
     "is_in_transform",
     "is_saving_collectively",
     "is_scheduler_wrapper",
@@ -90,6 +91,7 @@ __all__ = [
     "own_buffers",
     "owns_gradient",
     "patching",
+    "rebatch",
     "reduce_scatter_vector",
     "register_backend",
     "register_first_post_hook",
@@ -109,6 +111,7 @@ __all__ = [
     "tree_leaves",
     "tree_map",
     "tree_unflatten",
+    "unbatch",
     "uncompiled",
     "unfinished_collectives",
     "version_of",
@@ -264,6 +267,23 @@ def hides_gradient(tensor: Tensor) -> bool:
     while torch._C._functorch.is_batchedtensor(inner):
         inner = torch._C._functorch.get_unwrapped(inner)
     return inner.requires_grad and not tensor.requires_grad
+
+
+def is_in_one_transform() -> bool:
+    """Return whether exactly one transform of `torch.func` is running."""
+    return torch._C._functorch.maybe_current_level() == 1
+
+
+def unbatch(tensor: Tensor) -> Tensor | None:
+    """Return all values of a tensor that `vmap` has wrapped, with the mapped dimension first, or None for another."""
+    if not torch._C._functorch.is_batchedtensor(tensor):
+        return None
+    return torch._C._functorch.get_unwrapped(tensor).movedim(torch._C._functorch.maybe_get_bdim(tensor), 0)
+
+
+def rebatch(tensor: Tensor, dim: int) -> Tensor:
+    """Wrap a tensor as the only running `vmap` would, with this dimension mapped."""
+    return torch._C._functorch._add_batch_dim(tensor, dim, 1)
 
 
 def outside_transforms() -> AbstractContextManager[Any]:

@@ -241,6 +241,18 @@ def test_transforms():
     assert (seen, internals.is_in_transform()) == ([(True, True)], False)
 
 
+def test_unbatch_and_rebatch_inside_one_transform():
+    values = torch.arange(6.0).view(2, 3)
+
+    def accumulate(column):
+        assert internals.is_in_one_transform()
+        assert internals.unbatch(values) is None
+        return internals.rebatch(internals.unbatch(column).cumsum(0), 0)
+
+    assert torch.equal(torch.func.vmap(accumulate, in_dims=1, out_dims=1)(values), values.cumsum(1))
+    assert not internals.is_in_one_transform()
+
+
 def test_hides_gradient():
     seen = []
     weights = torch.ones(2, requires_grad=True)

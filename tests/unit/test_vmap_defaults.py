@@ -1,6 +1,9 @@
 """With the recipe of CIFAR-10, a simulation on a pretended GPU computes its replicas together."""
 
 import dataclasses
+import runpy
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -8,12 +11,13 @@ from image_folders import TINY, write_cifar
 from pretended_cuda import pretended_cuda
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hvd_gossip.dbench import estimate
-from hvd_gossip.dbench.experiment import Experiment, run_specs
+from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.sim.gradients import Gradients
-from hvd_gossip.tasks import kaldi
+from hvd_gossip.torch import batch_norm
 from hvd_gossip.train import run, setup
-from hvd_gossip.train.backends.vmap_defaults import with_vmap_defaults
+from hvd_gossip.train.backends import evaluation
+from hvd_gossip.train.backends.loading import BatchKey, BatchReader
+from hvd_gossip.train.backends.resident_loading import resident_loader
 from hvd_gossip.train.options import DataConfig, TrainConfig
 from hvd_gossip.train.records import log, run_folder
 
@@ -70,7 +74,7 @@ def test_the_operators_do_not_grow_with_the_replicas_and_the_losses_are_those_of
     few, _, _ = simulate("few", n=2)
     many, losses, settings = simulate("many", n=8)
     one_by_one, expected, _ = simulate("cpu", n=8, device="cpu")
-    assert settings == ("tf32", False)
+    assert settings == ("auto", True)
     assert few == many < one_by_one / 3
     assert losses == pytest.approx(expected, rel=1e-4)
 
@@ -84,42 +88,69 @@ def test_a_small_gpu_takes_fewer_replicas_at_a_time(simulate, cuda):
     assert losses == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "settings"), [("cpu", "cuda", ("auto", True)), ("cuda", "cpu", ("tf32", False))]
-)
-def test_a_run_keeps_its_settings_on_another_device(simulate, first, second, settings):
-    assert simulate("run", device=first)[2] == simulate("run", device=second)[2] == settings
+def test_a_run_keeps_the_settings_that_earlier_releases_chose(simulate):
+    simulate("run", precision="tf32", channels_last=False)
+    assert simulate("run")[2] == simulate("run", device="cpu")[2] == ("tf32", False)
 
 
-@pytest.mark.parametrize(
-    ("options", "expected"),
-    [
-        ({"precision": "fp32"}, ("fp32", False)),
-        ({"channels_last": False}, ("tf32", False)),
-        ({"precision": "bf16"}, ("bf16", True)),
-        ({"precision": "auto"}, ("auto", True)),
-        ({"channels_last": True}, ("auto", True)),
-        ({"compile": True}, ("auto", True)),
-        ({"n": 1}, ("auto", True)),
-        ({"recipe_version": 1}, ("fp32", False)),
-    ],
-)
-def test_the_recipe_stays_as_it_is_if_an_option_rules_out_vmap(config, options, expected):
-    given = dataclasses.replace(config, **options)
-    parts = setup.build(given, given.n)
-    found = with_vmap_defaults(given, parts.config, parts.task.recipe)
-    assert (found.precision, found.channels_last) == expected
+@pytest.fixture
+def builtin(config, monkeypatch):
+    """Return the options of the built-in task, with a model that is quicker than ResNet-20."""
+    monkeypatch.setitem(IMAGE_MODELS, "resnet20", lambda shape, classes: runpy.run_path(TINY)["build"]())
+    return dataclasses.replace(config, task="cifar10")
 
 
-def test_the_recipe_for_kaldi_files_keeps_vmap_too(config):
-    task = dataclasses.replace(setup.load_task(config, 4), recipe=kaldi.RECIPE)
-    assert with_vmap_defaults(config, setup.build(config, 4, task).config, task.recipe).precision == "tf32"
+@pytest.mark.parametrize("validation", [None, 0.25])
+@pytest.mark.parametrize("channels_last", [True, False])
+def test_the_gpu_reads_exactly_the_batches_of_the_host(builtin, validation, channels_last):
+    builtin.data.validation = validation
+    parts = setup.build(builtin, 4)
+    reader = BatchReader.of(parts, channels_last)
+    keys = [BatchKey(list(range(start, 60, 7)), start % 3) for start in range(20)]
+    keys[5:5] = [BatchKey([3, 1, 19]), BatchKey([0])]
+    found = resident_loader(parts, reader, torch.device("cuda", 0), 4).load(keys)
+    for (inputs, labels), (expected, expected_labels) in zip(found, map(reader.read, keys), strict=True):
+        assert inputs.is_cuda
+        assert inputs.is_contiguous(memory_format=reader.memory_format)
+        assert torch.equal(inputs.cpu(), expected)
+        assert torch.equal(labels.cpu(), expected_labels)
 
 
-def test_a_dry_run_estimates_the_settings_that_the_simulation_will_use(config, tmp_path, monkeypatch):
-    tried = []
-    monkeypatch.setattr(estimate, "try_model", lambda config, *_: tried.append(config) or estimate.Trial(1, 1, 1))
-    options = {"task": "cifar10", "data.folder": config.data.folder, "data.batch_size": 5}
-    experiment = Experiment(str(tmp_path / "runs"), {"ring": {"graph": "ring"}}, [4], options=options)
-    estimate.effort(experiment, run_specs(experiment), jobs=1, is_simulated=True)
-    assert [(each.precision, each.channels_last) for each in tried] == [("tf32", False)]
+def test_other_augmentations_and_changed_images_stay_on_the_host(builtin):
+    parts = setup.build(builtin, 4)
+    load = partial(resident_loader, reader=BatchReader.of(parts, True), device=torch.device("cuda", 0), replicas=4)
+    assert load(parts._replace(task=dataclasses.replace(parts.task, augment=lambda inputs, _: -inputs))) is None
+    parts.task.test.inputs.neg_()
+    assert load(parts) is None
+
+
+@pytest.mark.parametrize("dirichlet", [None, 0.5])
+def test_an_evaluation_in_few_passes_gives_the_scores_of_cpus(builtin, tmp_path, monkeypatch, dirichlet):
+    def scores(device):
+        folder = run.simulate(dataclasses.replace(builtin, device=device, run=str(tmp_path / device), merge=False))
+        [record] = log.read(folder / "metrics.jsonl")
+        return [record[name] for name in ("loss", "accuracy", "accuracy_mean", "accuracy_worst", "consensus_distance")]
+
+    builtin.graph = "ring"
+    builtin.data.dirichlet = dirichlet
+    monkeypatch.setattr(evaluation, "BATCH_SIZE", 3)
+    monkeypatch.setattr(evaluation, "CHUNK_SAMPLES", 24)
+    expected = scores("cpu")
+    add_batch = Mock(wraps=evaluation.add_batch)
+    moments = Mock(wraps=batch_norm.moments)
+    monkeypatch.setattr(evaluation, "add_batch", add_batch)
+    monkeypatch.setattr(batch_norm, "moments", moments)
+    assert scores("cuda") == pytest.approx(expected, rel=1e-4)
+    # Only the short last batch, and shards of different lengths, are left over.
+    assert add_batch.call_count == 1
+    assert dirichlet or moments.call_count == 1
+
+
+def test_the_waits_of_an_epoch_do_not_grow_with_the_replicas(builtin, tmp_path, cuda):
+    def count_waits(n):
+        cuda.waits.clear()
+        data = dataclasses.replace(builtin.data, batch_size=40 // n)
+        run.simulate(dataclasses.replace(builtin, n=n, data=data, run=str(tmp_path / str(n)), merge=False))
+        return cuda.waits
+
+    assert count_waits(4) == count_waits(8)

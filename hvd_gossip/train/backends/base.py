@@ -32,6 +32,7 @@ from hvd_gossip.train.backends.evaluation import Evaluator
 from hvd_gossip.train.backends.label_weights import Count, LabelWeights, is_known_to_block
 from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
 from hvd_gossip.train.backends.optimizer_layout import OptimizerLayout
+from hvd_gossip.train.backends.resident_loading import resident_loader
 from hvd_gossip.train.backends.same_data import check_ranks, check_workers
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.step_losses import Losses, StepLosses
@@ -175,11 +176,14 @@ class Backend(ABC):
         config = self._setup.config
         recipe = self.task.recipe
         is_on_gpu = self._device.type == "cuda"
+        reader = BatchReader.of(self._setup, self.computation.channels_last)
+        may_reside = is_on_gpu and self.is_simulated
+        if may_reside and (resident := resident_loader(self._setup, reader, self._device, self._rows)):
+            return resident
         workers = config.data.workers
         if workers is None:
             busy = 1 if is_on_gpu else torch.get_num_threads()
             workers = fit_workers(recipe.workers, cores - busy, self.group.local_size)
-        reader = BatchReader.of(self._setup, self.computation.channels_last)
         loader = Loader(reader, loader_options(workers, config.seed, self.group.rank, is_on_gpu), self._rows)
         if workers and is_user_task(config.task):
             check_workers(loader, self.task, config.task)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import chain, islice
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -26,6 +28,7 @@ from hvd_gossip.train.backends.computation import AUTOCAST_DTYPES, Computation, 
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.scored_ranks import ScoredRanks
 from hvd_gossip.train.backends.shards import Shards
+from hvd_gossip.train.backends.stacked_batches import VMAP_ERRORS, alike, stacked_moments, stacked_outputs
 from hvd_gossip.train.backends.totals import LoadedBatch, Totals, batch_totals, can_be_divided, count_sums
 from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.options import TrainConfig
@@ -34,7 +37,7 @@ from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.batches import call_model, copy_batch, map_tensors, on_device, tensors_of
 from hvd_gossip.utils.model_state import preserved
-from hvd_gossip.utils.seeding import Purpose, Seeds
+from hvd_gossip.utils.seeding import Purpose, Seeds, seeded
 
 __all__ = ["Evaluator", "count_replica_samples", "evaluate", "is_close", "read_batch", "test_batches", "widened"]
 
@@ -43,6 +46,8 @@ CHUNK_SAMPLES = 1024
 """Replicas are evaluated together until they have so many samples."""
 CHUNK_NUMBERS = 1 << 22
 """More of them are, until their modules have returned so many numbers."""
+ROUNDINGS = 8
+"""Two ways to compute the outputs on a GPU may differ by this many roundings of the largest one."""
 UNSEEDED = Seeds()
 
 
@@ -133,6 +138,8 @@ class Evaluator:
         self._shards = shards
         self._precision = computation.precision
         self._is_plain = computation.is_plain
+        self._has_batched: bool | None = None
+        self._batch_size = setup.config.data.batch_size or 1
         self._device = device
         self._uploads = accelerator.Uploads(device)
         self._sample = np.arange(count_replica_samples(setup.config, task))
@@ -187,15 +194,71 @@ class Evaluator:
         inputs, sample, whole = self._load(stack.model, epoch, each)
         with stack.use_mean() as model:
             seen = self.moments(model, map(check.over, inputs), epoch)
-        is_batched = self._is_plain and not recurrent_module(stack.model)
+        length = None if self._is_plain and not recurrent_module(stack.model) else 1
         with stack.preserved():
-            replicas = stacked_totals(
-                stack, self._sampled_task, sample, check, self._precision, is_batched, self._seeds
-            )
+            replicas = stacked_totals(stack, self._sampled_task, sample, check, self._precision, length, self._seeds)
         with stack.use_mean() as model:
             batch_norm.assign(batch_norm.layers(model), seen)
             averaged = self._totals_of(model, check.over(whole)).compute()
         return Evaluation(averaged, [own.compute() for own in replicas] if each else [])
+
+    def of_stack_on_gpu(self, stack: Stack, epoch: int, each: bool, check: StopCheck, samples: int) -> Evaluation:
+        """Do `of_stack` in few passes of up to this many samples, for a model that `vmap` can train."""
+        stack.train(False)
+        if not self._can_batch(stack):
+            return self.of_stack(stack, epoch, each, check)
+        count = max(1, samples // (self._task.test_batch_size or BATCH_SIZE))
+        inputs, sample, whole = self._load(stack.model, epoch, each)
+        with stack.use_mean() as model:
+            seen = self._stacked_moments(model, check.over(inputs), epoch, stack, samples)
+        with stack.preserved():
+            replicas = stacked_totals(stack, self._sampled_task, sample, check, self._precision, count, self._seeds)
+        with stack.use_mean() as model:
+            batch_norm.assign(batch_norm.layers(model), seen)
+            averaged = self._stacked_totals(model, check.over(whole), stack, count).compute()
+        return Evaluation(averaged, [own.compute() for own in replicas] if each else [])
+
+    def _can_batch(self, stack: Stack) -> bool:
+        """Return whether `vmap` also follows the model in evaluation mode. As for gradients, one trial tells."""
+        if self._has_batched is None:
+            with seeded(0, device=self._device), autocast(self._device, self._precision):
+                batch = read_batch(self._task, next(iter(test_batches(self._task))), self._device)
+                # A GPU computes in TF32 at best, which is as precise as float16.
+                tolerance = ROUNDINGS * torch.finfo(AUTOCAST_DTYPES.get(self._precision, torch.float16)).eps
+                self._has_batched = chunk_length(stack, batch.inputs, 1, tolerance) > 1
+        return self._has_batched
+
+    def _stacked_moments(
+        self, model: nn.Module, inputs: Iterable[list[Any]], epoch: int, stack: Stack, samples: int
+    ) -> batch_norm.Moments:
+        layers = batch_norm.layers(model)
+        count = samples // self._batch_size
+        parts = []
+        for group in alike(enumerate(inputs), itemgetter(1), count):
+            stacked = [own for _, own in group]
+            if len(group) > 1 and (seen := stacked_moments(model, stacked, stack.batching, self._precision)):
+                parts.append(seen)
+            else:
+                parts += [batch_norm.moments(model, layers, self.seeded(own, rank, epoch)) for rank, own in group]
+        return batch_norm.total(parts)
+
+    @torch.no_grad()
+    def _stacked_totals(self, model: nn.Module, batches: Iterable[LoadedBatch], stack: Stack, count: int) -> Totals:
+        found = Totals(self._task, self._device)
+        for group in alike(batches, itemgetter(0, 1), count):
+            with autocast(self._device, self._precision):
+                outputs = stacked_outputs(model, group, stack.batching) if len(group) > 1 else None
+            if outputs is None:
+                for batch in group:
+                    add_batch(found, model, batch, self._precision, self._seeds)
+                continue
+            outputs = widened(outputs, self._precision)
+            targets = torch.stack([batch.targets for batch in group])
+            with autocast(self._device, self._precision):
+                found.sums += totals_of_rows(self._task, outputs, targets, len(group[0].indices), 0).sum(dim=0)
+            for output, batch in zip(outputs, group, strict=True) if found.objects else ():
+                found.update_objects(output, batch.targets)
+        return found
 
     def moments(self, model: nn.Module, inputs: Iterable[Iterable[Any]], epoch: int) -> batch_norm.Moments:
         """Return what the BatchNorm layers of an averaged model see of each replica's inputs."""
@@ -253,14 +316,14 @@ def stacked_totals(
     batches: Iterable[LoadedBatch],
     check: StopCheck,
     precision: str = "fp32",
-    is_batched: bool = True,
+    length: int | None = None,
     seeds: Seeds = UNSEEDED,
 ) -> list[Totals]:
-    """Evaluate each replica on some batches; with `is_batched`, several are computed at once."""
+    """Evaluate each replica on some batches, `length` of them at once (default: the `chunk_length`)."""
     device = stack.buffers[0].device
     sums = torch.zeros(stack.n, count_sums(task), dtype=torch.float64, device=device)
     found = [Totals(task, device, row) for row in sums]
-    length = 0 if is_batched and stack.n > 1 else 1
+    length = length if stack.n > 1 else 1
     template = stack.template()
     for batch in batches:
         targets = targets_of(batch.inputs, batch.targets)
@@ -268,8 +331,12 @@ def stacked_totals(
         length = length or chunk_length(stack, batch.inputs, samples)
         for start in check.over(range(0, stack.n, length)):
             rows = slice(start, start + length)
-            if length > 1 and (outputs := batched_outputs(stack, rows, batch.inputs)) is not None:
-                sums[rows] += totals_of_rows(task, outputs, copy_batch(targets), samples)
+            with autocast(device, precision):
+                outputs = batched_outputs(stack, rows, batch.inputs) if length > 1 else None
+                if outputs is not None:
+                    outputs = widened(outputs, precision)
+                    sums[rows] += totals_of_rows(task, outputs, copy_batch(targets), samples)
+            if outputs is not None:
                 for own, output in zip(found[rows], outputs, strict=True) if found[0].objects else ():
                     own.update_objects(output, copy_batch(targets))
                 continue
@@ -284,7 +351,7 @@ def stacked_totals(
 
 
 @torch.no_grad()
-def chunk_length(stack: Stack, inputs: Any, samples: int) -> int:
+def chunk_length(stack: Stack, inputs: Any, samples: int, tolerance: float = 1e-4) -> int:
     """Return how many replicas are evaluated together: more of a model whose modules return few numbers.
 
     This is 1 if the model changes its attributes, or if `vmap` does not give a replica the outputs that it has alone.
@@ -310,7 +377,7 @@ def chunk_length(stack: Stack, inputs: Any, samples: int) -> int:
     with stack.preserved():
         stack.has_lost_assignment = False
         together = batched_outputs(stack, slice(0, 1), inputs)
-    if together is None or stack.has_lost_assignment or not is_close(together[0], alone):
+    if together is None or stack.has_lost_assignment or not is_close(together[0], alone, tolerance):
         return 1
     least = max(1, CHUNK_SAMPLES // samples)
     # What a model computes outside of modules is not counted, hence the upper limit.
@@ -325,17 +392,21 @@ def is_close(first: Tensor, second: Tensor, tolerance: float = 1e-4) -> bool:
 
 def batched_outputs(stack: Stack, rows: slice, inputs: Any) -> Tensor | None:
     """Return the outputs of some replicas, or None if they are no single tensor or `vmap` refuses the model."""
-    with contextlib.suppress(RuntimeError, TypeError, ValueError):
+    with contextlib.suppress(*VMAP_ERRORS):
         if isinstance(outputs := stack.outputs(rows, copy_batch(inputs)), Tensor):
             return outputs
     return None
 
 
-def totals_of_rows(task: Task, outputs: Tensor, targets: Any, samples: int) -> Tensor:
-    """Return `batch_totals` of several replicas; one by one where they are few, or vmap refuses loss or metric."""
-    device = outputs.device
+def totals_of_rows(task: Task, outputs: Tensor, targets: Any, samples: int, targets_dim: int | None = None) -> Tensor:
+    """Return `batch_totals` of several outputs; one by one where they are few, or vmap refuses loss or metric.
+
+    The outputs share the targets, unless `targets_dim` is 0.
+    """
+    compute = partial(batch_totals, task, samples=samples, device=outputs.device)
     if len(outputs) > CHUNK_SAMPLES // BATCH_SIZE:
-        with contextlib.suppress(RuntimeError, TypeError, ValueError):
-            sums: Tensor = vmap(lambda own: batch_totals(task, own, targets, samples, device))(outputs)
+        with contextlib.suppress(*VMAP_ERRORS):
+            sums: Tensor = vmap(compute, in_dims=(0, targets_dim))(outputs, targets)
             return sums
-    return torch.stack([batch_totals(task, output, copy_batch(targets), samples, device) for output in outputs])
+    each = [targets] * len(outputs) if targets_dim is None else targets
+    return torch.stack([compute(output, copy_batch(own)) for output, own in zip(outputs, each, strict=True)])

@@ -89,7 +89,7 @@ class BatchReader:
         self._minimum = task.min_batch_size
         self._batch_weight = task.batch_weight
         self._seeds = seeds if seeds and any(map(may_draw_numbers, (task.train, task.test))) else Seeds()
-        self._format = torch.channels_last if channels_last else torch.contiguous_format
+        self.memory_format = torch.channels_last if channels_last else torch.contiguous_format
 
     @classmethod
     def of(cls, setup: Setup, channels_last: bool) -> BatchReader:
@@ -98,6 +98,16 @@ class BatchReader:
         data = setup.config.data
         micro_batch_size = data.batch_size if data.step_samples != data.batch_size else None
         return cls(setup.task, seed, channels_last, setup.seeds, micro_batch_size, setup.counts_labels)
+
+    @property
+    def is_seeded_and_plain(self) -> bool:
+        """Whether a training batch is one pair of inputs and targets, which is augmented with `seed_of` its key."""
+        return self._seed is not None and not self._counts_labels
+
+    def seed_of(self, key: BatchKey) -> int:
+        """Return the seed of a training batch."""
+        assert self._seed is not None and key.epoch is not None
+        return combine(self._seed, key.epoch, *key.indices)
 
     def read(self, key: BatchKey) -> Batch:
         """Return a test batch, or the training data of a step."""
@@ -116,14 +126,15 @@ class BatchReader:
         if key.epoch is None:
             with self._seeds.use(Purpose.TEST, *key.indices):
                 inputs, targets = self._test.__getitems__(key.indices)
-            return in_format(inputs, self._format) if self._format == torch.channels_last else inputs, targets
+            is_converted = self.memory_format == torch.channels_last
+            return in_format(inputs, self.memory_format) if is_converted else inputs, targets
         if self._seed is None:
             with self._seeds.use(key.epoch, *key.indices):
                 return self._train.__getitems__(key.indices)
-        seed = combine(self._seed, key.epoch, *key.indices)
+        seed = self.seed_of(key)
         with seeded(seed, for_numpy=np.random.PCG64(seed)):
             inputs, targets = fetch_augmented(self._train, key.indices, self._augment, torch.default_generator)
-        return in_format(inputs, self._format), targets
+        return in_format(inputs, self.memory_format), targets
 
     def __getitem__(self, key: BatchKey) -> Batch | SampleError:
         try:

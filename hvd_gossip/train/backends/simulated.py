@@ -71,6 +71,8 @@ class SimulatedBackend(Backend):
         # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
         may_skip_layers = bool(obstacle) and setup.conventions.expects_conditional_layers
         may_differ = may_skip_layers and not setup.algorithm.averages_state
+        fills_gpu = self._device.type == "cuda" and self.task.recipe.vmap_on_gpu and n > 1 and not config.compile
+        may_batch = (self.computation.is_plain or fills_gpu) and not (obstacle or self._accumulates)
         self.sim = Simulator(
             self.model,
             n,
@@ -80,14 +82,16 @@ class SimulatedBackend(Backend):
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES.get(config.compression),
             group_size=None if config.group_size is None else int(config.group_size),
-            chunk=None if self.computation.is_plain and not (obstacle or self._accumulates) else 1,
+            chunk=None if may_batch else 1,
             uneven=is_uneven or may_differ or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
             clip_norm=config.optimizer.clip_norm or None,
         )
         is_batched = self.sim.gradients.chunk is None and not self.sim.gradients.obstacle
-        if is_batched and self._device.type == "cuda" and self.task.recipe.vmap_on_gpu:
+        self._fitting_samples = 0
+        if is_batched and fills_gpu:
             self.sim.gradients.max_chunk = count_fitting_replicas(self.model, self._setup, self._device)
+            self._fitting_samples = self.sim.gradients.max_chunk * (config.data.batch_size or 1)
         # The trainer has checked the graph against the length of the run.
         self.sim.skip_graph_checks()
         self.sim.stack.load_changes([state.attributes] * n)
@@ -209,7 +213,10 @@ class SimulatedBackend(Backend):
 
     def _replica_losses(self) -> list[Losses]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
-        return [self._losses.of_replicas(i, length) for i, length in enumerate(self.shards.lengths)]
+        # The callers read each replica's losses on the host, and would wait for a GPU every time.
+        values, densities = self._losses.all()
+        losses = StepLosses(Losses(values.cpu(), densities))
+        return [losses.of_replicas(i, length) for i, length in enumerate(self.shards.lengths)]
 
     def _scored_stack(self) -> Stack:
         """Return the replicas, or a copy of the scored ones."""
@@ -223,6 +230,8 @@ class SimulatedBackend(Backend):
         return self._scored_stack().consensus_distance()
 
     def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
+        if self._fitting_samples and not self.sim.gradients.obstacle:
+            return evaluator.of_stack_on_gpu(self._scored_stack(), epoch, each, check, self._fitting_samples)
         return evaluator.of_stack(self._scored_stack(), epoch, each, check)
 
     @contextmanager

@@ -1,7 +1,6 @@
 """The settings with which a simulation on a GPU computes its replicas together.
 
-Autocast and the channels-last format make a single replica faster, but do not work reliably under `torch.func.vmap`.
-With a small model, the GPU then mostly waits for the host, which launches the kernels of one replica after another.
+With a small model, the GPU would otherwise wait for the host, which launches the kernels of one replica after another.
 """
 
 from __future__ import annotations
@@ -13,21 +12,20 @@ from torch import Tensor, nn
 
 from hvd_gossip.tasks import Recipe
 from hvd_gossip.train import config as configuration
-from hvd_gossip.train.backends import device as devices
 from hvd_gossip.train.backends.computation import batch_loss
 from hvd_gossip.train.backends.trial_passes import full_batch, trial
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.setup import Setup
 
-__all__ = ["count_fitting_replicas", "with_vmap_defaults"]
+__all__ = ["count_fitting_replicas", "with_stored_format"]
 
 ACTIVATION_SHARE = 1 / 4
-"""The share of a GPU's memory for the activations of a chunk. Under `vmap`, BatchNorm about doubles them."""
+"""The share of a GPU's memory for the activations of a chunk. Under `vmap`, they can double."""
 
 
-def with_vmap_defaults(given: TrainConfig, config: TrainConfig, recipe: Recipe) -> TrainConfig:
-    """Return the options of a simulation with the defaults that `Recipe.vmap_on_gpu` asks for, if they apply.
+def with_stored_format(given: TrainConfig, config: TrainConfig, recipe: Recipe) -> TrainConfig:
+    """Return the options of a simulation that has begun without autocast and channels last, as earlier releases did.
 
     Args:
         given: the options as the user gave them.
@@ -36,13 +34,10 @@ def with_vmap_defaults(given: TrainConfig, config: TrainConfig, recipe: Recipe) 
     """
     assert config.n
     precision = given.precision or ("tf32" if config.precision == "auto" else config.precision)
-    if not recipe.vmap_on_gpu or config.n == 1 or given.channels_last or precision not in ("fp32", "tf32"):
+    if not recipe.vmap_on_gpu or given.channels_last or precision not in ("fp32", "tf32"):
         return config
-    if stored := run_folder.config_of(configuration.run_path(config, config.n)):
-        # A run keeps its settings on any device, because the memory format is also that of its checkpoints.
-        applies = stored["precision"] == precision and not stored["channels_last"]
-    else:
-        applies = devices.choose(config.device, 0, 1).type == "cuda" and not config.compile
+    stored = run_folder.config_of(configuration.run_path(config, config.n))
+    applies = stored and stored["precision"] == precision and not stored["channels_last"]
     return dataclasses.replace(config, precision=precision, channels_last=False) if applies else config
 
 

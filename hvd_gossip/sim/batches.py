@@ -46,6 +46,12 @@ class Group(NamedTuple):
         return self.rows.tolist() if isinstance(self.rows, Tensor) else range(self.rows.start, self.rows.stop)
 
     @property
+    def batch_size(self) -> int:
+        """The length of the first tensor in a replica's batch."""
+        first = self.tensors[0]
+        return first.shape[1] if first.dim() > 1 else 1
+
+    @property
     def layout(self) -> Hashable:
         """The memory layout of the batches, on which the masks of dropout depend."""
         return tuple(map(memory_order, self.examples))

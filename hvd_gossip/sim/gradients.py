@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.func import vmap
 
 from hvd_gossip.sim.batches import Batch, Batches, Group, UnstackableError, each_batch, group_batches, split_group
+from hvd_gossip.sim.compiled_passes import CompiledPasses
 from hvd_gossip.sim.dropout import MaskLayout, MaskRecorder, ReplicaMasks
 from hvd_gossip.sim.random_streams import RandomStreams
 from hvd_gossip.sim.stack import Stack, recurrent_module, repeat
@@ -61,7 +62,8 @@ class Gradients:
         present: which parameters of which replica have one, `[n, parameters]`.
         obstacle: why the replicas cannot be computed together, once that has been found.
         compared: the kinds of batches for which `vmap` has given the results of a plain replica.
-        max_chunk: the largest number of replicas that are computed together if `chunk` is None.
+        fitting_chunk: the number of replicas that a GPU has room for, which replaces the default of `chunk`.
+        compiled: compiles the passes of replicas that are computed together, or None.
         weights: the factor of each replica's gradient, `[n]`, or None for 1. A factor of 0 also removes NaN.
     """
 
@@ -72,7 +74,8 @@ class Gradients:
         self.streams = RandomStreams(stack.n, seed, stack.buffers[0].device)
         recurrent = recurrent_module(stack.model)
         self.obstacle = recurrent and f"{recurrent!r} is recurrent"
-        self.max_chunk = stack.n
+        self.fitting_chunk: int | None = None
+        self.compiled: CompiledPasses | None = None
         self.weights: Tensor | None = None
         self._frozen = {name: p for name, p in stack.model.named_parameters() if name not in stack.trained}
         self.compared: set[str] = set()
@@ -164,9 +167,7 @@ class Gradients:
 
     def _chunk_length(self, group: Group) -> int:
         """Return how many replicas of a group are computed together."""
-        first = group.tensors[0]
-        samples = first.shape[1] if first.dim() > 1 else 1
-        return self.chunk or min(self.max_chunk, max(1, CHUNK_SAMPLES // max(1, samples)))
+        return self.chunk or self.fitting_chunk or min(self.stack.n, max(1, CHUNK_SAMPLES // max(1, group.batch_size)))
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
@@ -207,7 +208,10 @@ class Gradients:
         before = {name: state[name].clone() for name in self._written_buffers[kind]}
         try:
             with self.streams.generators(part.indices if masks else []) as generators:
-                losses, gradients = self._batched_pass(point, state, part.batch, masks, generators)
+                run = partial(self._batched_pass, masks=masks, generators=generators)
+                if self.compiled and not masks and part.batch_size == self.compiled.batch_size:
+                    run = partial(self.compiled.run, kind, run)
+                losses, gradients = run(point, state, part.batch)
         except Exception:
             for name, value in before.items():
                 self.stack.module_buffers[name][part.rows] = value

@@ -107,6 +107,7 @@ __all__ = [
     "store_and_timeout",
     "take_step_hooks",
     "tensor_hooks",
+    "trace_operators",
     "tree_flatten",
     "tree_leaves",
     "tree_map",
@@ -284,6 +285,13 @@ def unbatch(tensor: Tensor) -> Tensor | None:
 def rebatch(tensor: Tensor, dim: int) -> Tensor:
     """Wrap a tensor as the only running `vmap` would, with this dimension mapped."""
     return torch._C._functorch._add_batch_dim(tensor, dim, 1)
+
+
+def trace_operators(function: Callable[..., Any], tensors: Collection[Tensor]) -> torch.nn.Module:
+    """Return the operators that a function applies to tensors like these, without running them."""
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    return make_fx(function, tracing_mode="fake", _allow_non_fake_inputs=True)(*tensors)
 
 
 def outside_transforms() -> AbstractContextManager[Any]:

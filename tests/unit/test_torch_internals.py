@@ -253,6 +253,15 @@ def test_unbatch_and_rebatch_inside_one_transform():
     assert not internals.is_in_one_transform()
 
 
+def test_trace_operators_leaves_the_tensors_alone():
+    values = torch.zeros(2)
+    constant = torch.ones(2)
+    graph = internals.trace_operators(lambda x: x.add_(constant) * 2, [values])
+    assert values.tolist() == [0, 0]
+    assert graph(values).tolist() == [2, 2]
+    assert values.tolist() == [1, 1]
+
+
 def test_hides_gradient():
     seen = []
     weights = torch.ones(2, requires_grad=True)

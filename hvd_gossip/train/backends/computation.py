@@ -172,11 +172,11 @@ class Computation:
             with refused(what, remedy):
                 yield batch
 
-    def loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
+    def loss(self, call: Callable[..., Any], inputs: Any, targets: Any, may_compile: bool = True) -> Tensor:
         """Return the loss of a training batch. `call` is the model, or calls it with the tensors of a replica."""
         if self.channels_last:
             inputs = in_format(inputs, torch.channels_last)
-        is_compiled = self._compiled and not self._is_short(inputs, targets)
+        is_compiled = may_compile and self._compiled and not self._is_short(inputs, targets)
         forward = self._compiled_forward() if is_compiled else contextlib.nullcontext()
         with autocast(self._device, self.precision), forward:
             return batch_loss(self._task, self._model, call, inputs, targets)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -25,6 +26,7 @@ from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator, Stack, probe
+from hvd_gossip.sim.compiled_passes import CompiledPasses
 from hvd_gossip.sim.new_replicas import add_replicas
 from hvd_gossip.sim.simulator import build_mixer
 from hvd_gossip.train.backends import device as devices, initial_model
@@ -71,13 +73,13 @@ class SimulatedBackend(Backend):
         # A model that vmap cannot follow may use a layer on some replicas only, whose optimizers then step differently.
         may_skip_layers = bool(obstacle) and setup.conventions.expects_conditional_layers
         may_differ = may_skip_layers and not setup.algorithm.averages_state
-        fills_gpu = self._device.type == "cuda" and self.task.recipe.vmap_on_gpu and n > 1 and not config.compile
+        fills_gpu = self._device.type == "cuda" and self.task.recipe.vmap_on_gpu and n > 1
         may_batch = (self.computation.is_plain or fills_gpu) and not (obstacle or self._accumulates)
         self.sim = Simulator(
             self.model,
             n,
             simulated_optimizers(config, self.task, self.model, peak_of(config.lr, n)),
-            self._step_loss(self.computation.loss, Tensor.backward),
+            self._step_loss(self._loss, Tensor.backward),
             graph=AUTO if setup.algorithm.centralized else setup.schedule,
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES.get(config.compression),
@@ -90,8 +92,7 @@ class SimulatedBackend(Backend):
         is_batched = self.sim.gradients.chunk is None and not self.sim.gradients.obstacle
         self._fitting_samples = 0
         if is_batched and fills_gpu:
-            self.sim.gradients.max_chunk = count_fitting_replicas(self.model, self._setup, self._device)
-            self._fitting_samples = self.sim.gradients.max_chunk * (config.data.batch_size or 1)
+            self._fill_gpu()
         # The trainer has checked the graph against the length of the run.
         self.sim.skip_graph_checks()
         self.sim.stack.load_changes([state.attributes] * n)
@@ -113,6 +114,26 @@ class SimulatedBackend(Backend):
         if isinstance(self.sim.mixer, FourBitMixer):
             self.sim.mixer.place_on(tuple(self.nodes), begins_in_nodes=isinstance(setup.algorithm, Gossip))
         self._clock = attach_clock(self.sim, config) if has_clock else None
+
+    def _fill_gpu(self) -> None:
+        """Compute as many replicas together as the GPU has room for, in chunks of equal length."""
+        config = self._setup.config
+        assert config.data.batch_size
+        fitting = count_fitting_replicas(self.model, self._setup, self._device)
+        chunks = math.ceil(self.replicas / fitting)
+        self.sim.gradients.fitting_chunk = math.ceil(self.replicas / chunks)
+        self._fitting_samples = fitting * config.data.batch_size
+        # Asynchronous replicas are ready in groups of any size.
+        if config.compile and not self._setup.algorithm.asynchronous:
+            self.sim.gradients.compiled = CompiledPasses(self.model, config.data.batch_size)
+
+    def _loss(self, call: Callable[..., Any], inputs: Any, targets: Any) -> Tensor:
+        """Return a replica's loss. Its model is compiled only if the replicas are not compiled together."""
+        return self.computation.loss(call, inputs, targets, may_compile=not self._fills_gpu)
+
+    @property
+    def _fills_gpu(self) -> bool:
+        return self._fitting_samples > 0 and not self.sim.gradients.obstacle
 
     def describe_method(self) -> str:
         return self._describe(self.sim.method, spans_nodes=True)
@@ -176,9 +197,12 @@ class SimulatedBackend(Backend):
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batches."""
         loss = self.sim.gradients.loss
+        compiled = self.sim.gradients.compiled
+        self.sim.gradients.compiled = None
         self.sim.gradients.loss = self._step_loss(self.computation.plain_loss, Tensor.backward)
         result = probe(self.sim, self._loaded, rate)
         self.sim.gradients.loss = loss
+        self.sim.gradients.compiled = compiled
         return result
 
     def step(self) -> None:
@@ -230,7 +254,7 @@ class SimulatedBackend(Backend):
         return self._scored_stack().consensus_distance()
 
     def _evaluate(self, evaluator: Evaluator, epoch: int, each: bool, check: StopCheck) -> Evaluation:
-        if self._fitting_samples and not self.sim.gradients.obstacle:
+        if self._fills_gpu:
             return evaluator.of_stack_on_gpu(self._scored_stack(), epoch, each, check, self._fitting_samples)
         return evaluator.of_stack(self._scored_stack(), epoch, each, check)
 

@@ -28,7 +28,7 @@ from hvd_gossip.migrations.experiments import default_algorithm, experiment_layo
 from hvd_gossip.train.adaptive_graph import ADA, AdaRule, stored_rule
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
-from hvd_gossip.utils.limits import Replicas, Runs
+from hvd_gossip.utils.limits import Epochs, Replicas, Runs
 from hvd_gossip.utils.options import flatten, option_types
 
 __all__ = [
@@ -116,6 +116,8 @@ class Experiment:
     the real ones. The test set is then never used."""
     extension: str | None = None
     """A FILE.py that registers algorithms, graphs or compressors for all runs."""
+    tune_epochs: Epochs | None = None
+    """Number of epochs of the runs that try learning rates and settings (default: as many as the other runs)."""
 
     @property
     def path(self) -> Path:
@@ -281,6 +283,8 @@ def run_spec(
         options.setdefault("lr.scaling", "linear")
     if validates:
         options["data.validation"] = VALIDATION_PART
+        if experiment.tune_epochs:
+            options["epochs"] = experiment.tune_epochs
     options |= {"seed": seed, "run": str(folder), "progress": "none"}
     return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options, setting)
 

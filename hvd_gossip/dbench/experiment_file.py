@@ -222,9 +222,14 @@ def check(experiment: Experiment, checks_methods: bool = True) -> None:
     if experiment.extend_rates and all(len(grid.learning_rates) < 2 for grid in grids.values()):
         raise ValueError("extend_rates requires at least two learning_rates, because it continues their ratio.")
     has_search = any("search" in own for own in experiment.implementations.values())
-    if (experiment.tune_only or has_search) and not experiment_layout(experiment.path).validates:
-        entry = "search" if has_search else "tune_only"
-        raise ValueError(f"{entry} needs a new folder, because this experiment was begun without validation samples.")
+    validated = {"search": has_search, "tune_only": experiment.tune_only, "tune_epochs": experiment.tune_epochs}
+    for entry, is_used in validated.items():
+        if is_used and not experiment_layout(experiment.path).validates:
+            raise ValueError(
+                f"{entry} needs a new folder, because this experiment was begun without validation samples."
+            )
+    if experiment.tune_epochs and experiment.budgets:
+        raise ValueError(f"tune_epochs cannot be combined with {experiment.budgets[0]}. Remove one of them.")
     if runs > MAX_RUNS:
         raise ValueError(f"The experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}. Split it up.")
     check_launch(experiment.launch)
@@ -352,7 +357,7 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
     found = {
         # Until a run has started, the command may be corrected.
         "launch": has_runs(folder) and without_resources(old["launch"]) != without_resources(new["launch"]),
-        **{name: old[name] != new[name] for name in BUDGETS},
+        **{name: old[name] != new[name] for name in (*BUDGETS, "tune_epochs")},
         "the first implementation, which sets the budget": has_budget and first_differs("implementations"),
         "the first scale, which sets the budget": old["equal_steps"] and first_differs("scales"),
     }

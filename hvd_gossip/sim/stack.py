@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import chain
 from operator import is_not
@@ -18,9 +18,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.layout import Layout
-from hvd_gossip.sim.channels_last import ChannelsLast, has_channels_last
 from hvd_gossip.sim.saved_replicas import saved_replicas, stacked_view
 from hvd_gossip.sim.template import Template
+from hvd_gossip.sim.vmap_rules import VmapRules, has_channels_last
 from hvd_gossip.utils.batches import call_model, copy_batch
 from hvd_gossip.utils.model_state import Change, Snapshot
 from hvd_gossip.utils.saved_state import check_same_tensors, decode_changes, encode_changes
@@ -200,7 +200,7 @@ class Stack:
         if self.buffers[0].is_cpu:
             # With fused attention, vmap would warn and loop over the replicas.
             return sdpa_kernel(SDPBackend.MATH)
-        return ChannelsLast() if self._has_channels_last else nullcontext()
+        return VmapRules(self._has_channels_last)
 
     def point(self, rows: Rows | int) -> dict[str, Tensor]:
         """Return the parameters of the given replicas, by name."""

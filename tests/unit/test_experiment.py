@@ -71,6 +71,19 @@ def test_the_best_rate_is_that_of_the_lowest_perplexity_and_never_one_that_diver
     assert set(best_learning_rates(experiment).values()) == {0.2}
 
 
+def test_tuning_runs_can_be_shorter_but_not_change_their_length(tmp_path):
+    entries = {"scales": [2], "learning_rates": [0.1, 0.2], "options": {"epochs": 8}}
+    experiment = experiment_file.read(written(tmp_path, tune_epochs=2, **entries))
+    execute.lock(experiment, experiment.path).close()
+    for spec in run_specs(experiment):
+        pretend(spec, loss=1.0)
+    assert {(spec.is_tuning, spec.options["epochs"]) for spec in current_specs(experiment)} == {(True, 2), (False, 8)}
+    with pytest.raises(ValueError, match="differs in tune_epochs"):
+        execute.dry_run(experiment_file.read(written(tmp_path, tune_epochs=3, **entries)))
+    with pytest.raises(ValueError, match="tune_epochs cannot be combined with equal_steps"):
+        experiment_file.read(written(tmp_path, tune_epochs=2, equal_steps=True, **entries))
+
+
 def test_rates_are_tried_on_validation_samples_and_all_seeds_take_the_best(tmp_path):
     experiment = experiment_file.read(written(tmp_path, scales=[2], learning_rates=[0.1, 0.2, 0.4]))
     tuning = run_specs(experiment)

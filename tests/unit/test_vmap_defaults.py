@@ -129,7 +129,7 @@ def test_an_evaluation_in_few_passes_gives_the_scores_of_cpus(builtin, tmp_path,
     def scores(device):
         folder = run.simulate(dataclasses.replace(builtin, device=device, run=str(tmp_path / device), merge=False))
         [record] = log.read(folder / "metrics.jsonl")
-        return [record[name] for name in ("loss", "accuracy", "accuracy_mean", "accuracy_worst", "consensus_distance")]
+        return [record["loss"], record["accuracy"], *record["loss_replicas"], *record["accuracy_replicas"]]
 
     builtin.graph = "ring"
     builtin.data.dirichlet = dirichlet

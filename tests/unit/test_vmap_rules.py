@@ -1,4 +1,4 @@
-"""The rules for channels-last images under `vmap` give the values of plain replicas, without transposing them."""
+"""Our rules for layers under `vmap` give the values of plain replicas, without transposing their images."""
 
 import copy
 
@@ -10,7 +10,7 @@ from torch.func import functional_call, stack_module_state, vmap
 
 from hvd_gossip.models.densenet import DenseNet
 from hvd_gossip.models.resnet import CifarResNet
-from hvd_gossip.sim.channels_last import ChannelsLast, has_channels_last
+from hvd_gossip.sim.vmap_rules import VmapRules, has_channels_last
 
 N = 3
 
@@ -58,7 +58,7 @@ def test_outputs_gradients_and_statistics_are_those_of_plain_replicas(name, shar
     parameters, buffers = stack_module_state(replicas)
     template = copy.deepcopy(replicas[0])
     run = vmap(lambda tensors, x: functional_call(template, tensors, x), in_dims=(0, None if shares_inputs else 0))
-    with ChannelsLast():
+    with VmapRules(channels_last=True):
         outputs = run(parameters | buffers, inputs[0] if shares_inputs else inputs)
     outputs.sin().sum().backward()
     for index, replica in enumerate(replicas):
@@ -71,15 +71,27 @@ def test_outputs_gradients_and_statistics_are_those_of_plain_replicas(name, shar
             torch.testing.assert_close(buffers[key][index], buffer)
 
 
+@pytest.mark.parametrize("shape", [(5, 3), (5, 3, 4), (5, 3, 4, 2)])
+def test_batch_norm_keeps_16_bits_in_the_usual_format(shape):
+    inputs = torch.randn(N, *shape, dtype=torch.bfloat16)
+    mean, variance, weight, bias = vectors = torch.rand(4, N, 3)
+    expected = vectors.clone()
+    with VmapRules(channels_last=False):
+        outputs = vmap(F.batch_norm)(inputs, mean, variance, weight, bias, training=True)
+    for index in range(N):
+        torch.testing.assert_close(outputs[index], F.batch_norm(inputs[index], *expected[:, index], training=True))
+    torch.testing.assert_close(vectors, expected)
+
+
 def test_the_channels_of_all_replicas_stay_last():
     model = CifarResNet((3, 8, 8), 4, 1).to(memory_format=torch.channels_last).eval()
-    with ChannelsLast():
+    with VmapRules(channels_last=True):
         hidden = vmap(lambda x: model.stages(model.stem(x)))(torch.randn(N, 5, 3, 8, 8))
     assert hidden.permute(1, 3, 4, 0, 2).is_contiguous()
 
 
 def test_shared_statistics_cannot_be_updated():
-    with ChannelsLast(), pytest.raises(RuntimeError, match="running_mean"):
+    with VmapRules(channels_last=True), pytest.raises(RuntimeError, match="running_mean"):
         vmap(nn.BatchNorm2d(3))(torch.randn(N, 5, 3, 2, 2))
 
 

@@ -1,8 +1,10 @@
-"""Rules that keep the images of all replicas in one channels-last tensor under `vmap`.
+"""Faster rules for some layers under `vmap` on a GPU.
+
+PyTorch's rule splits BatchNorm into three passes, and returns float32 under autocast. Ours makes one call.
 
 `vmap` turns the convolutions of r replicas into one grouped convolution on `[batch, r * channels, height, width]`.
-cuDNN is fastest if its channels come last. PyTorch's own rules for the other layers move the replicas to the front,
-which transposes all activations, and they split BatchNorm into three passes, two of them in float32.
+PyTorch's rules for the layers between them move the replicas to the front, which transposes all activations. If the
+model has its channels last, ours keep the images of all replicas in one tensor of that format.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 
 from hvd_gossip.utils.torch_internals import is_in_one_transform, rebatch, tree_leaves, unbatch
 
-__all__ = ["ChannelsLast", "has_channels_last"]
+__all__ = ["VmapRules", "has_channels_last"]
 
 
 def has_channels_last(parameters: Iterable[Tensor]) -> bool:
@@ -27,12 +29,20 @@ def has_channels_last(parameters: Iterable[Tensor]) -> bool:
     return any(kernel.is_contiguous(memory_format=torch.channels_last) for kernel in kernels)
 
 
-class ChannelsLast(TorchFunctionMode):
-    """Applies `RULES` directly inside `vmap`. A rule returns None to leave a call to PyTorch."""
+class VmapRules(TorchFunctionMode):
+    """Applies the rules directly inside `vmap`. A rule returns None to leave a call to PyTorch.
+
+    Args:
+        channels_last: whether the model stores its kernels in this format.
+    """
+
+    def __init__(self, channels_last: bool) -> None:
+        super().__init__()
+        self._rules = CHANNELS_LAST_RULES if channels_last else RULES
 
     def __torch_function__(self, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         options = options or {}
-        rule = RULES.get(function)
+        rule = self._rules.get(function)
         if rule and arguments and is_in_one_transform() and (count := count_replicas((arguments, options))):
             result = rule(count, *arguments, **options)
             if result is not None:
@@ -100,8 +110,9 @@ def conv2d(
 
 
 def batch_norm(
+    channels_last: bool,
     count: int,
-    images: Tensor,
+    inputs: Tensor,
     running_mean: Tensor | None,
     running_var: Tensor | None,
     weight: Tensor | None = None,
@@ -110,14 +121,16 @@ def batch_norm(
     momentum: float = 0.1,
     eps: float = 1e-5,
 ) -> Tensor | None:
-    if not is_image(images):
-        return None
     written = [unbatch(vector) for vector in (running_mean, running_var) if training and vector is not None]
     # An update would be lost in a copy.
     if any(values is None or not values.is_contiguous() for values in written):
         return None
     mean, variance, scale, shift = (joined_vector(v, count) for v in (running_mean, running_var, weight, bias))
-    return separated(F.batch_norm(joined(images, count), mean, variance, scale, shift, training, momentum, eps), count)
+    if channels_last and is_image(inputs):
+        together = joined(inputs, count)
+    else:
+        together = of_each(inputs, count).transpose(0, 1).flatten(1, 2).contiguous()
+    return separated(F.batch_norm(together, mean, variance, scale, shift, training, momentum, eps), count)
 
 
 def pool(function: Callable[..., Tensor], count: int, images: Tensor, *arguments: Any, **options: Any) -> Tensor | None:
@@ -148,9 +161,10 @@ def contiguous(count: int, images: Tensor, memory_format: Any = None) -> Tensor 
     return separated(joined(images, count), count)
 
 
-RULES: dict[Any, Callable[..., Tensor | None]] = {
+RULES: dict[Any, Callable[..., Tensor | None]] = {F.batch_norm: partial(batch_norm, False)}
+CHANNELS_LAST_RULES: dict[Any, Callable[..., Tensor | None]] = {
     F.conv2d: conv2d,
-    F.batch_norm: batch_norm,
+    F.batch_norm: partial(batch_norm, True),
     F.pad: pad,
     torch.cat: cat,
     Tensor.contiguous: contiguous,

@@ -2,11 +2,12 @@
 
     python mpi_scripts/benchmarks/bench_simulator.py [-n 1008] [--batch 8] [--repeat 5] [--graph ring …]
     python mpi_scripts/benchmarks/bench_simulator.py --dropout [-n 1008] [--batch 8] [--repeat 5]
+    python mpi_scripts/benchmarks/bench_simulator.py --cifar10 FOLDER -n 96 --batch 131 [--model resnet20] [--compile]
 
 Both take turns; times are medians in ms of wall time. Parts of a simulator step are gradients, updates and mixing.
 Memory is what the process holds at most in a step above what it held before the replicas were made, in units of the
 stacked parameters. --dropout compares steps of an MLP and of a small transformer with and without dropout, in ms of
-process time.
+process time. --cifar10 times whole epochs of `hvd-gossip simulate`, on a GPU if there is one, without the first.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import argparse
 import gc
 import os
 import statistics
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -30,6 +32,9 @@ from torch.nn import functional as F
 
 from hvd_gossip import tasks
 from hvd_gossip.sim import Simulator
+from hvd_gossip.train import run
+from hvd_gossip.train.options import DataConfig, TrainConfig
+from hvd_gossip.train.records import log
 from hvd_gossip.utils.cores import processor_name, usable_cores
 
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
@@ -172,6 +177,20 @@ def compare_dropout(options: argparse.Namespace, task: tasks.Task) -> None:
             print(f"{build.__name__:12} {name:20} {median:8.0f} ms {median / medians[0]:8.2f}", flush=True)
 
 
+def compare_epochs(options: argparse.Namespace) -> None:
+    """Print the seconds of an epoch of n replicas, and of one model with the same global batch."""
+    for n in (options.n, 1):
+        with tempfile.TemporaryDirectory() as folder:
+            config = TrainConfig("cifar10", options.model, n=n, epochs=options.repeat + 1, run=folder, progress="none")
+            config.data = DataConfig(options.cifar10, batch_size=options.batch * options.n // n)
+            config.compile = options.compile
+            config.merge = False
+            records = log.read(run.simulate(config) / "metrics.jsonl")[1:]
+        names = ("wall_seconds", "seconds", "evaluation_seconds")
+        whole, training, evaluation = (statistics.median(record[name] for record in records) for name in names)
+        print(f"n = {n}: epoch {whole:.3f} s, training {training:.3f} s, evaluation and dispersion {evaluation:.3f} s")
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -179,12 +198,18 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=8)
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--graph", nargs="+", default=["ring", "one_peer_exponential", "exponential"])
-    parser.add_argument("--model", default="cnn")
+    parser.add_argument("--model", help="default: cnn, or resnet20 with --cifar10")
     parser.add_argument("--optimizer", default="sgd", choices=OPTIMIZERS)
     parser.add_argument("--algorithm", default="dpsgd")
     parser.add_argument("--chunk", type=int, default=None)
     parser.add_argument("--dropout", action="store_true")
+    parser.add_argument("--cifar10", metavar="FOLDER")
+    parser.add_argument("--compile", action="store_true")
     options = parser.parse_args()
+    if options.cifar10:
+        compare_epochs(options)
+        return
+    options.model = options.model or "cnn"
     task = tasks.load("digits")
     models = "mlp and transformer" if options.dropout else options.model
     told = f"{options.n} replicas, batch {options.batch}, {models}, {options.optimizer}"

@@ -93,6 +93,7 @@ def run(
         # Results of runs that try rates call for further ones: beyond the edge of the grid, and then for all seeds.
         seen: set[tuple[Path, bool]] = set()
         while specs := [spec for spec in tuning.current_specs(experiment) if (spec.folder, spec.is_tuning) not in seen]:
+            specs = most_urgent(experiment, specs) if limit.is_set else specs
             specs = [spec for spec in specs if spec.is_tuning] or specs
             if any(experiment.grid(name).is_tuned for name in experiment.implementations):
                 progress("trying learning rates" if specs[0].is_tuning else "training with the best learning rates")
@@ -112,6 +113,14 @@ def run(
         for note in data_notes(folder):
             progress(f"warning: {note}")
     return failed
+
+
+def most_urgent(experiment: Experiment, specs: Sequence[RunSpec]) -> list[RunSpec]:
+    """Return the runs of the first scale seed by seed, so that implementations can be compared after an early stop."""
+    scales = {spec.n for spec in specs}
+    first = next(n for _, n in experiment.groups if n in scales)
+    chosen = (spec for spec in specs if spec.n == first)
+    return sorted(chosen, key=lambda spec: experiment.grid(spec.implementation).seeds.index(spec.seed))
 
 
 def check_inputs(experiment: Experiment) -> None:

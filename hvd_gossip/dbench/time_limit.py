@@ -25,6 +25,11 @@ class TimeLimit:
         self._seconds = 0.0
 
     @property
+    def is_set(self) -> bool:
+        """Whether there is a limit."""
+        return math.isfinite(self._end)
+
+    @property
     def is_over(self) -> bool:
         """Whether the limit has been reached."""
         return time.monotonic() >= self._end

@@ -30,6 +30,7 @@ from hvd_gossip.mixing.products import matmul
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import inter_node_degrees, volume
 from hvd_gossip.mixing.work import Work
+from hvd_gossip.utils.accelerator import to_device
 
 __all__ = ["ExactMeanMixer", "GroupedMixer", "MatrixMixer", "column_pieces", "mean_of_rows", "real_numbers"]
 
@@ -334,7 +335,13 @@ def weights_matrix(topology: Topology, device: torch.device, dtype: torch.dtype)
     matrix = topology.matrix()
     if device.type == "cpu" and not torch.backends.mkl.is_available():
         return matrix.astype(torch.empty(0, dtype=dtype.to_real(), device="cpu").numpy().dtype)
-    return coordinate_matrix(topology).to(device, dtype) if device.type != "cpu" else csr_matrix(matrix).to(dtype)
+    if device.type == "cpu":
+        return csr_matrix(matrix).to(dtype)
+    # Copying the sparse tensor itself would wait for the GPU, with a random graph in every step.
+    entries = coordinate_matrix(topology)
+    indices = to_device(entries.indices(), device)
+    weights = to_device(entries.values().to(dtype), device)
+    return torch.sparse_coo_tensor(indices, weights, entries.shape, check_invariants=False, is_coalesced=True)
 
 
 def csr_matrix(matrix: sp.csr_array) -> Tensor:

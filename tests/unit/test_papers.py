@@ -39,7 +39,16 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("path", sorted(PAPERS.glob("*.yaml")), ids=lambda path: path.stem)
+def test_the_study_of_resnet20_tunes_all_methods_alike_with_the_settings_of_the_paper(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    study = experiment_file.read(PAPERS / "resnet20.yaml")
+    paper = experiment_file.read(papers.FILES["dbench_resnet20"])
+    assert paper.options.items() <= study.options.items()
+    assert paper.implementations["Ada"] == study.implementations["Ada"]
+    assert {tuple(study.grid(name).learning_rates) for name in study.implementations} == {(0.06, 0.12)}
+
+
+@pytest.mark.parametrize("path", sorted(set(PAPERS.glob("*.yaml")) - {PAPERS / "resnet20.yaml"}), ids=lambda p: p.stem)
 def test_every_run_that_the_study_lists_has_a_record(path, tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
     folder = PAPERS / path.stem

@@ -31,7 +31,7 @@ def events(tmp_path, monkeypatch):
         def __init__(self, experiment, spec, jobs):
             self.spec = spec
             self.due = clock.now + 240
-            events.append(f"start {spec.seed}")
+            events.append(f"start {spec.name}")
 
         def poll(self):
             clock.now += 1
@@ -42,7 +42,7 @@ def events(tmp_path, monkeypatch):
             return 0
 
         def end(self):
-            events.append(f"stop {self.spec.seed}")
+            events.append(f"stop {self.spec.name}")
 
     time = SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda seconds: None)
     monkeypatch.setattr(execute, "time", time)
@@ -50,11 +50,13 @@ def events(tmp_path, monkeypatch):
     monkeypatch.setattr(execute, "start_run", Run)
     monkeypatch.setattr(execute, "prepare_simulations", lambda: None)
     monkeypatch.setattr(execute, "check_inputs", lambda experiment: None)
-    write_experiment(seeds=[1, 2, 3], options={"epochs": 2})
+    write_experiment(implementations={"a": {}, "b": {}}, scales=[4, 2], seeds=[1, 2], options={"epochs": 2})
     return events
 
 
-@pytest.mark.parametrize(("minutes", "expected"), [("3", ["start 1", "stop 1"]), ("10", ["start 1", "start 2"])])
+@pytest.mark.parametrize(
+    ("minutes", "expected"), [("3", ["start a-n4-s1", "stop a-n4-s1"]), ("10", ["start a-n4-s1", "start b-n4-s1"])]
+)
 def test_a_run_is_stopped_at_the_limit_or_not_started_if_it_would_exceed_it(events, capsys, minutes, expected):
     with pytest.raises(SystemExit, match="75"):
         main(["dbench", "study.yaml", "--time_limit", minutes])
@@ -63,8 +65,8 @@ def test_a_run_is_stopped_at_the_limit_or_not_started_if_it_would_exceed_it(even
 
 
 def test_an_experiment_that_fits_ends_as_usual(events):
-    main(["dbench", "study.yaml", "--time_limit", "13"])
-    assert events == ["start 1", "start 2", "start 3"]
+    main(["dbench", "study.yaml", "--time_limit", "33"])
+    assert events == [f"start {name}-n{n}-s{seed}" for n in (4, 2) for seed in (1, 2) for name in "ab"]
 
 
 @pytest.mark.slow

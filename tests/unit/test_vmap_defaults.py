@@ -12,14 +12,16 @@ from pretended_cuda import pretended_cuda
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hvd_gossip.models import IMAGE_MODELS
+from hvd_gossip.sim import compiled_passes
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.train import run, setup
-from hvd_gossip.train.backends import evaluation
+from hvd_gossip.train.backends import computation, evaluation, shards, stacked_batches
 from hvd_gossip.train.backends.loading import BatchKey, BatchReader
 from hvd_gossip.train.backends.resident_loading import resident_loader
 from hvd_gossip.train.options import DataConfig, TrainConfig
 from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.utils.signals import VoteSchedule
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*CUDA is not available")
 
@@ -146,11 +148,36 @@ def test_an_evaluation_in_few_passes_gives_the_scores_of_cpus(builtin, tmp_path,
     assert dirichlet or moments.call_count == 1
 
 
-def test_the_waits_of_an_epoch_do_not_grow_with_the_replicas(builtin, tmp_path, cuda):
-    def count_waits(n):
-        cuda.waits.clear()
-        data = dataclasses.replace(builtin.data, batch_size=40 // n)
-        run.simulate(dataclasses.replace(builtin, n=n, data=data, run=str(tmp_path / str(n)), merge=False))
-        return cuda.waits
+def test_replicas_stay_together_with_autocast_and_the_compiler(builtin, tmp_path, monkeypatch):
+    def losses(name, **options):
+        folder = run.simulate(dataclasses.replace(builtin, run=str(tmp_path / name), merge=False, **options))
+        [record] = log.read(folder / "metrics.jsonl")
+        return [record["loss"], *record["loss_replicas"], *record["train_loss_replicas"]]
 
-    assert count_waits(4) == count_waits(8)
+    # The pretended GPU computes on the CPU, so its own autocast does nothing.
+    for module in (computation, evaluation, stacked_batches):
+        monkeypatch.setattr(module, "autocast", lambda *_: torch.autocast("cpu", torch.bfloat16))
+    monkeypatch.setattr(evaluation, "BATCH_SIZE", 10)
+    expected = losses("one by one", device="cpu", precision="bf16")
+    add_batch = Mock(wraps=evaluation.add_batch)
+    compile_function = Mock(side_effect=lambda function, tensors: function)
+    monkeypatch.setattr(evaluation, "add_batch", add_batch)
+    monkeypatch.setattr(compiled_passes, "compile_function", compile_function)
+    monkeypatch.setattr(torch, "compile", lambda function: function)
+    assert losses("together", compile=True) == pytest.approx(expected, rel=torch.finfo(torch.bfloat16).eps)
+    assert (add_batch.call_count, compile_function.call_count) == (0, 1)
+
+
+def test_the_waits_of_an_epoch_grow_neither_with_the_replicas_nor_with_the_steps(builtin, tmp_path, monkeypatch, cuda):
+    def count_waits(n, batch_size):
+        cuda.waits.clear()
+        builtin.data.batch_size = batch_size
+        run.simulate(dataclasses.replace(builtin, n=n, run=str(tmp_path / f"{n}-{batch_size}"), merge=False))
+        return cuda.waits.copy()
+
+    # The search for divergence and for signals follows the clock.
+    monkeypatch.setattr(VoteSchedule, "count_step", lambda self: False)
+    builtin.algorithm = "dpsgd"
+    builtin.graph = "random_ring"
+    monkeypatch.setattr(shards, "CALIBRATION_SAMPLES", 1)
+    assert count_waits(4, 10) == count_waits(8, 5) == count_waits(8, 2)

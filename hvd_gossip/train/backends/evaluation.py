@@ -377,7 +377,10 @@ def chunk_length(stack: Stack, inputs: Any, samples: int, tolerance: float = 1e-
     with stack.preserved():
         stack.has_lost_assignment = False
         together = batched_outputs(stack, slice(0, 1), inputs)
-    if together is None or stack.has_lost_assignment or not is_close(together[0], alone, tolerance):
+    if together is None or stack.has_lost_assignment:
+        return 1
+    # Under autocast, vmap adds the bias of a linear layer in float32.
+    if not is_close(together[0].to(alone.dtype), alone, tolerance):
         return 1
     least = max(1, CHUNK_SAMPLES // samples)
     # What a model computes outside of modules is not counted, hence the upper limit.

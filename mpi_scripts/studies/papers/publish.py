@@ -1,6 +1,6 @@
 """Store the records of the study of batch sizes, draw its picture, and print its table for the manual.
 
-Run it in the repository's root. It first copies the finished runs of runs/batch_*, if there are any.
+Run it in the repository's root. It first copies the finished runs of runs/batch_* and runs/resnet20, if there are any.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def table(reports: dict[int, ReportData]) -> list[list[str]]:
 
 def main() -> None:
     """Store new runs, draw the picture, and print the table in reStructuredText."""
-    for source in Path("runs").glob("batch_*"):
+    for source in (*Path("runs").glob("batch_*"), *Path("runs").glob("resnet20")):
         store(source)
     reports = load()
     draw(reports)

@@ -16,7 +16,7 @@ scales: [96, 24]
 seeds: [1, 2, 3]
 learning_rates: [0.06, 0.12]
 extend_rates: 3
-tune_epochs: 40
+tune_epochs: 32
 options:
   task: cifar10
   model: resnet20

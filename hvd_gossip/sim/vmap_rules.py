@@ -105,8 +105,11 @@ def conv2d(
     if not is_image(images):
         return None
     kernels = of_each(weight, count).permute(0, 1, 3, 4, 2).contiguous().flatten(0, 1).permute(0, 3, 1, 2)
-    biases = joined_vector(bias, count)
-    return separated(F.conv2d(joined(images, count), kernels, biases, stride, padding, dilation, groups * count), count)
+    outputs = F.conv2d(joined(images, count), kernels, None, stride, padding, dilation, groups * count)
+    if bias is not None:
+        # cuDNN adds it separately too, and the compiler of PyTorch 2.11 fails on a convolution with a reshaped bias.
+        outputs = outputs + of_each(bias, count).reshape(-1, 1, 1).to(outputs.dtype)
+    return separated(outputs, count)
 
 
 def batch_norm(

@@ -46,6 +46,12 @@ class Group(NamedTuple):
         return self.rows.tolist() if isinstance(self.rows, Tensor) else range(self.rows.start, self.rows.stop)
 
     @property
+    def batch_size(self) -> int:
+        """The length of the first tensor in a replica's batch."""
+        first = self.tensors[0]
+        return first.shape[1] if first.dim() > 1 else 1
+
+    @property
     def layout(self) -> Hashable:
         """The memory layout of the batches, on which the masks of dropout depend."""
         return tuple(map(memory_order, self.examples))
@@ -132,7 +138,7 @@ def memory_order(tensor: Tensor) -> tuple[int, ...]:
     """Return the strides that results computed from a tensor inherit, or () if they are contiguous."""
     if tensor.layout != torch.strided or tensor.is_contiguous():
         return ()
-    dense = torch.empty_like(tensor)
+    dense = tensor if tensor.is_contiguous(memory_format=torch.channels_last) else torch.empty_like(tensor)
     return () if dense.is_contiguous() else dense.stride()
 
 

@@ -71,6 +71,19 @@ def test_the_best_rate_is_that_of_the_lowest_perplexity_and_never_one_that_diver
     assert set(best_learning_rates(experiment).values()) == {0.2}
 
 
+def test_tuning_runs_can_be_shorter_but_not_change_their_length(tmp_path):
+    entries = {"scales": [2], "learning_rates": [0.1, 0.2], "options": {"epochs": 8}}
+    experiment = experiment_file.read(written(tmp_path, tune_epochs=2, **entries))
+    execute.lock(experiment, experiment.path).close()
+    for spec in run_specs(experiment):
+        pretend(spec, loss=1.0)
+    assert {(spec.is_tuning, spec.options["epochs"]) for spec in current_specs(experiment)} == {(True, 2), (False, 8)}
+    with pytest.raises(ValueError, match="differs in tune_epochs"):
+        execute.dry_run(experiment_file.read(written(tmp_path, tune_epochs=3, **entries)))
+    with pytest.raises(ValueError, match="tune_epochs cannot be combined with equal_steps"):
+        experiment_file.read(written(tmp_path, tune_epochs=2, equal_steps=True, **entries))
+
+
 def test_rates_are_tried_on_validation_samples_and_all_seeds_take_the_best(tmp_path):
     experiment = experiment_file.read(written(tmp_path, scales=[2], learning_rates=[0.1, 0.2, 0.4]))
     tuning = run_specs(experiment)
@@ -116,7 +129,7 @@ def test_finished_runs_are_passed_over(tmp_path, capsys):
 def time_estimates(monkeypatch, experiment, ended_runs):
     """Return the ends of the progress lines for runs that end as given."""
 
-    def run_at_once(experiment, specs):
+    def run_at_once(experiment, specs, limit):
         for ended in ended_runs:
             if ended.status == 0:
                 shutil.rmtree(ended.spec.folder, ignore_errors=True)
@@ -126,7 +139,7 @@ def time_estimates(monkeypatch, experiment, ended_runs):
     monkeypatch.setattr(execute, "run_at_once", run_at_once)
     experiment.path.mkdir(exist_ok=True)
     lines = []
-    execute.run_all(experiment, run_specs(experiment), lines.append)
+    execute.run_all(experiment, run_specs(experiment), lines.append, execute.TimeLimit())
     return [line.rpartition(" in ")[2] for line in lines[1:]]
 
 
@@ -445,7 +458,7 @@ def test_a_folder_of_an_earlier_release_keeps_its_criterion_its_epochs_and_its_a
 
 @pytest.mark.parametrize(("extend", "tried", "best"), [(0, 2, 0.2), (1, 3, 0.4), (5, 5, 0.8)])
 def test_a_best_rate_at_the_edge_is_told_or_extends_the_grid(tmp_path, monkeypatch, extend, tried, best):
-    def train(experiment, specs):
+    def train(experiment, specs, limit):
         for spec in specs:
             pretend(spec, loss=abs(spec.learning_rate - 0.8))
             yield execute.EndedRun(spec, 0, 1.0, {})

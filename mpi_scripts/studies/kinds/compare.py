@@ -69,7 +69,7 @@ def compare(results: Results, run: Run, *, saves: bool, resumes: bool) -> None:
     if not math.isclose(number(row, "first_loss"), number(baseline, "first_loss"), rel_tol=2e-4):
         raise SystemExit(
             f"The stored runs of {run.kind} began with other weights or data, as happens with another version of "
-            f"Python or PyTorch. Remove their rows from {results.path}, or choose an empty folder with --out."
+            f"PyTorch. Remove their rows from {results.path}, or choose an empty folder with --out."
         )
     if saves and run.algorithm != ALLREDUCE:
         results.add(run.command, values)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import re
-import sysconfig
 from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -15,9 +13,9 @@ import torch
 from torch import Generator, Tensor
 
 from hvd_gossip.sim.batches import Batch
-from hvd_gossip.tasks.characters import bundled_text
 from hvd_gossip.tasks.images import Images
 from mpi_scripts.studies.fashion import small_fashion
+from mpi_scripts.studies.kinds import wordnet
 
 CLASSES = 10
 CHARACTERS = 96
@@ -101,13 +99,6 @@ def three_classes() -> Data:
     return Data(draw, (test.inputs, test.labels))
 
 
-@cache
-def library_modules() -> list[str]:
-    """Return the source code of the top-level modules of Python's standard library."""
-    paths = sorted(Path(sysconfig.get_path("stdlib")).glob("[a-z]*.py"))
-    return [path.read_text(encoding="utf-8", errors="ignore") for path in paths]
-
-
 def words_of(text: str) -> list[str]:
     """Return the words of a text in lowercase."""
     return re.findall(r"[a-z]+", text.lower())
@@ -143,21 +134,21 @@ def next_tokens(tokens: Tensor, length: int, *, at_every_position: bool) -> Data
 
 
 @cache
-def library_words(size: int, length: int, *, at_every_position: bool = False) -> Data:
-    """Return the words of Python's library, each to be predicted from the words before it."""
-    return next_tokens(encode_words(" ".join(library_modules()), size), length, at_every_position=at_every_position)
+def next_words(size: int, length: int, *, at_every_position: bool = False) -> Data:
+    """Return the words of the text, each to be predicted from the words before it."""
+    return next_tokens(encode_words(wordnet.text(), size), length, at_every_position=at_every_position)
 
 
-def phrases_of_modules(size: int) -> Data:
-    """Return runs of a few words from the ten longest modules of Python's library, labeled with their module.
+def labeled_phrases(size: int) -> Data:
+    """Return runs of a few words from the definitions in the ten largest categories, labeled with their category.
 
     The words are numbered at random, so that rare ones lie between frequent ones, as in an alphabetical vocabulary.
     """
-    modules = sorted(library_modules(), key=len)[-CLASSES:]
-    lengths = torch.tensor([len(words_of(module)) for module in modules])
+    texts = [" ".join(category) for category in wordnet.categories()[:CLASSES]]
+    lengths = torch.tensor([len(words_of(text)) for text in texts])
     generator = seeded(16)
     numbers = torch.randperm(size, generator=generator)
-    words = numbers[encode_words(" ".join(modules), size)]
+    words = numbers[encode_words(" ".join(texts), size)]
     phrases = words.unfold(0, PHRASE_LENGTH, PHRASE_LENGTH)
     labels = torch.repeat_interleave(lengths)[::PHRASE_LENGTH]
     order = torch.randperm(len(phrases), generator=generator)
@@ -165,14 +156,9 @@ def phrases_of_modules(size: int) -> Data:
     return sampled((phrases[train], labels[train]), (phrases[test], labels[test]))
 
 
-def library_characters(length: int) -> Data:
-    """Return the characters of Python's library, each to be predicted from the characters before it."""
-    return next_tokens(encode_characters(" ".join(library_modules())), length, at_every_position=False)
-
-
-def documentation_characters(length: int) -> Data:
-    """Return sequences of characters from the topics of Python's `help()`."""
-    return next_tokens(encode_characters(bundled_text().decode()), length, at_every_position=True)
+def next_characters(length: int, *, at_every_position: bool = False) -> Data:
+    """Return the characters of the text, each to be predicted from the characters before it."""
+    return next_tokens(encode_characters(wordnet.text()), length, at_every_position=at_every_position)
 
 
 def clicks() -> Data:

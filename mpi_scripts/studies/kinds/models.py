@@ -163,7 +163,7 @@ def tied_word_model(width: int = 16) -> nn.Module:
 
 def word_sequences() -> Data:
     """Return the data of the LSTM."""
-    return datasets.library_words(LSTM_WORDS, 8, at_every_position=True)
+    return datasets.next_words(LSTM_WORDS, 8, at_every_position=True)
 
 
 def lstm(width: int = 24) -> nn.Module:
@@ -267,7 +267,7 @@ KINDS = {
         "word-level language model",
         HELD_OUT,
         word_model,
-        partial(datasets.library_words, WORDS, WORD_CONTEXT),
+        partial(datasets.next_words, WORDS, WORD_CONTEXT),
         "AdamW",
         first_rate=0.04,
         steps=350,
@@ -277,7 +277,7 @@ KINDS = {
         "tied embeddings",
         TUNING,
         tied_word_model,
-        partial(datasets.library_words, WORDS, WORD_CONTEXT),
+        partial(datasets.next_words, WORDS, WORD_CONTEXT),
         "RMSprop",
         first_rate=0.04,
         steps=300,
@@ -287,7 +287,7 @@ KINDS = {
         "mixture of experts",
         HELD_OUT,
         MixtureOfExperts,
-        partial(datasets.library_characters, CHARACTER_CONTEXT),
+        partial(datasets.next_characters, CHARACTER_CONTEXT),
         "AdamW",
         first_rate=0.04,
         steps=400,
@@ -377,7 +377,7 @@ KINDS = {
         "transformer, 100 clipped steps",
         HELD_OUT,
         partial(SmallGPT, CHARACTERS, 24, length=16),
-        partial(datasets.documentation_characters, 16),
+        partial(datasets.next_characters, 16, at_every_position=True),
         "AdamW",
         first_rate=0.04,
         steps=100,
@@ -388,7 +388,7 @@ KINDS = {
         "pretrained MiniLM",
         TUNING,
         pretrained.LineClassifier,
-        pretrained.lines_of_modules,
+        pretrained.labeled_definitions,
         "AdamW",
         first_rate=0.00016,
         steps=60,
@@ -435,7 +435,7 @@ KINDS |= {
         "bag of words, L2 penalty",
         RARE_GRADIENTS,
         partial(WithPenalty, BagOfWords),
-        partial(datasets.phrases_of_modules, BAG_WORDS),
+        partial(datasets.labeled_phrases, BAG_WORDS),
         "Adam",
         first_rate=0.04,
         steps=500,

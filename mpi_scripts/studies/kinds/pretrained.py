@@ -7,22 +7,22 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from mpi_scripts.studies.kinds.datasets import CLASSES, Data, fashion_images, library_modules, sampled, seeded
+from mpi_scripts.studies.kinds import wordnet
+from mpi_scripts.studies.kinds.datasets import CLASSES, Data, fashion_images, sampled, seeded
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 RESNET = "timm/resnet18.a1_in1k"
 TEST_SAMPLES = 2000
 TOKENS = 16
-MIN_LINE_LENGTH = 30
 
 
-def lines_of_modules() -> Data:
-    """Return tokenized lines of the ten longest modules of Python's library, labeled with their module."""
+def labeled_definitions() -> Data:
+    """Return the tokenized definitions in the ten largest categories of nouns, labeled with their category."""
     from transformers import AutoTokenizer
 
-    modules = sorted(library_modules(), key=len)[-CLASSES:]
-    label_of = {line.strip(): label for label, module in enumerate(modules) for line in module.splitlines()}
-    lines = [line for line in label_of if len(line) >= MIN_LINE_LENGTH]
+    categories = wordnet.categories()[:CLASSES]
+    label_of = {line: label for label, category in enumerate(categories) for line in category}
+    lines = list(label_of)
     tokenizer = AutoTokenizer.from_pretrained(MINILM)
     encoded = tokenizer(lines, padding="max_length", truncation=True, max_length=TOKENS, return_tensors="pt")
     tokens = encoded["input_ids"]

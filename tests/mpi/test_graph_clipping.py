@@ -7,7 +7,7 @@ import torch
 from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_, get_total_norm
 
-from hvd_gossip import torch as hvd
+from hvd_gossip import graphs, torch as hvd
 from hvd_gossip.algorithms.feedback import clipping
 
 pytestmark = pytest.mark.usefixtures("initialized")
@@ -166,3 +166,46 @@ def test_a_rank_may_join_while_others_clip_for_two_optimizers(way, own_steps):
     if way != "together":
         # For one call, each optimizer estimates the mean's norm from its own part.
         torch.testing.assert_close(flat(model), flat(plain))
+
+
+def wrap_awc(module, name="sgd", has_overlap=True):
+    """Return an optimizer whose graph follows the epoch, so that its forward pass has to wait for all ranks."""
+    by_epoch = [graphs.schedule(spec, hvd.size()) for spec in ("complete", "ring:weights=lazy")]
+    graph = graphs.FunctionSchedule("own", hvd.size(), lambda round, epoch: by_epoch[epoch](round))
+    overlap = module if has_overlap else None
+    return wrap(module, name, graph=graph, algorithm="dpsgd:order=awc,gain=true", overlap=overlap)
+
+
+@pytest.mark.parametrize(("name", "is_reversed"), [("sgd", False), ("sgd", True), ("adamw", True)])
+def test_a_rank_may_join_while_two_clipped_optimizers_average_in_the_forward_pass(name, is_reversed):
+    def train_with(has_overlap):
+        model = build_model()
+        layers = model[::2]
+        optimizers = [wrap_awc(layer, name, has_overlap) for layer in layers]
+        for epoch in range(2):
+            for optimizer in optimizers:
+                optimizer.set_epoch(epoch)
+            for step in range(2 if hvd.rank() else 4):
+                model.zero_grad()
+                backward(model, step)
+                for layer in layers:
+                    by_norm(layer)
+                for optimizer in reversed(optimizers) if is_reversed else optimizers:
+                    optimizer.step()
+            hvd.join()
+        assert [optimizer.gossip.step_count for optimizer in optimizers] == [8, 8]
+        return flat(model)
+
+    torch.testing.assert_close(train_with(True), train_with(False))
+
+
+def test_join_discards_a_step_that_a_forward_pass_has_only_started():
+    model = build_model()
+    optimizer = wrap_awc(model)
+    for epoch in range(2):
+        optimizer.set_epoch(epoch)
+        train(model, [optimizer] * 2)
+        if hvd.rank() == 0:
+            model(batch(0, 1)[0])
+        hvd.join()
+    assert optimizer.gossip.step_count == 4

@@ -50,8 +50,10 @@ TO_MEET = StallContext(lambda rank: "the other ranks to arrive, after it has ski
 class Steps(Protocol):
     """What counts the steps of an optimizer, and can take one without gradients."""
 
-    step_count: int
     skipped_steps: int
+
+    @property
+    def step_count(self) -> int: ...
 
     @property
     def awaits_first_step(self) -> bool: ...

@@ -9,7 +9,7 @@ from hvd_gossip.comm.collectives.joined_steps import serve_until_all_join
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of, global_process_set
 from hvd_gossip.torch.collective_ops.submission import run
-from hvd_gossip.torch.engine.registry import meeting
+from hvd_gossip.torch.engine.registry import active_runners, meeting
 
 __all__ = ["barrier", "join"]
 
@@ -51,4 +51,7 @@ def join(device: int = -1) -> int:
         >>> hvd.join() == hvd.size() - 1
         True
     """
-    return serve_until_all_join(coordinator_of(global_process_set))
+    last = serve_until_all_join(coordinator_of(global_process_set))
+    for runner in active_runners():
+        runner.end_join()
+    return last

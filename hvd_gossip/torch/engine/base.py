@@ -210,6 +210,11 @@ class Engine(ABC):
         """Return whether a forward pass may begin the next step."""
         return False
 
+    @property
+    def has_started_step(self) -> bool:
+        """Whether `start_early` has begun the next step."""
+        return False
+
     def start_early(self) -> None:
         """Start the averages that the next step begins with."""
 

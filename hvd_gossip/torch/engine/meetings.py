@@ -1,4 +1,4 @@
-"""The means that are taken before a step: their order at the end of a backward pass, and ranks that have joined."""
+"""What ranks do together before a step: the order of their means, and the part of ranks that have joined."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.utils.timer import Blocked
 from hvd_gossip.utils.torch_internals import backward_id, call_after_backward
 
-__all__ = ["Meetings"]
+__all__ = ["EarlyStarts", "Meetings"]
 
 ADVICE = (
     " backward() ends with the mean gradient, so it waits for all ranks. If a pass runs only on some ranks, or reaches "
@@ -29,12 +29,58 @@ _due: dict[int, list[Meetings]] = {}
 
 
 class Runner(Protocol):
-    """What the meetings use of `OptimizerRunner`."""
+    """What these classes use of `OptimizerRunner`."""
 
+    step_count: int
+
+    @property
+    def has_started_step(self) -> bool: ...
     @property
     def skipped_steps(self) -> int: ...
     def end_last_pass(self) -> None: ...
     def attend_meeting(self) -> None: ...
+    def attend_start(self) -> None: ...
+    def step_without_gradients(self) -> None: ...
+
+
+class EarlyStarts:
+    """Lets a rank that has joined start a step when the others do in their forward pass, without taking it yet.
+
+    Inside that step it would wait for the others, while they wait for it to clip or step for another optimizer.
+
+    Args:
+        runner: Starts the steps. It is not kept alive.
+    """
+
+    awaits_first_step = False
+    skipped_steps = 0
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = weakref.ref(runner)
+        self._number: int | None = None
+
+    @property
+    def step_count(self) -> int:
+        """The number of steps that have been started or taken."""
+        runner = self._runner()
+        return runner.step_count + runner.has_started_step if runner else 0
+
+    def register_for_join(self, ranks: World) -> None:
+        """Let this rank start the others' steps after it has joined."""
+        self._number = register_steps(self, ranks)
+
+    def announce(self, step_count: int) -> None:
+        """Tell ranks that have joined of the start of a step."""
+        announce_step(self._number, step_count)
+
+    def step_without_gradients(self) -> None:
+        """Start a step for the sake of other ranks, or take it if this rank is further behind or cannot start it."""
+        runner = self._runner()
+        assert runner is not None
+        count = self.step_count
+        runner.attend_start()
+        if self.step_count == count:
+            runner.step_without_gradients()
 
 
 class Meetings:

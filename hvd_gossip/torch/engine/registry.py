@@ -27,6 +27,7 @@ from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
 
 __all__ = [
+    "active_runners",
     "are_parameters_averaged",
     "cancel_exchanges",
     "finish_exchanges",

@@ -34,7 +34,7 @@ from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import mark_as_mean
-from hvd_gossip.torch.engine.meetings import Meetings
+from hvd_gossip.torch.engine.meetings import EarlyStarts, Meetings
 from hvd_gossip.torch.engine.methods import Methods
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.non_finite import FiniteCheck
@@ -123,6 +123,7 @@ class OptimizerRunner:
         self.parameters = OptimizerParameters(optimizer, names, self._world)
         self.backward_passes = BackwardPasses(passes, self)
         self.meetings = Meetings(self)
+        self._early_starts = EarlyStarts(self)
         self.methods = Methods(weakref.proxy(self), request, self.engine_subclasses)
         self.select_parameters()
         self.methods.open()
@@ -164,12 +165,15 @@ class OptimizerRunner:
                 self._finite_check.finish(self.step_count)
         return result
 
-    def begin_step(self) -> None:
+    def begin_step(self, is_early: bool = False) -> None:
         """Follow what all ranks have loaded, or done to their parameters. A step may call this several times."""
         self._world.check_in_use()
         self.backward_passes.check_cuda_graphs(self.mixers.overlaps)
         self.backward_passes.remember_captured_gradients()
-        announce_step(self._number, self.step_count + 1)
+        if is_early:
+            self._early_starts.announce(self.step_count + 1)
+        else:
+            announce_step(self._number, self.step_count + 1)
         self._has_begun_step = True
         for newer in self.backward_passes.newer_listeners():
             newer.make_way()
@@ -201,7 +205,7 @@ class OptimizerRunner:
     def start(self) -> None:
         """Begin the next step in a forward pass, which must not wait for other ranks as the first step does."""
         if not self.awaits_first_step and self.engine.can_start_early():
-            self.begin_step()
+            self.begin_step(is_early=True)
             self.engine.start_early()
 
     def cancel_pending(self) -> None:
@@ -335,6 +339,7 @@ class OptimizerRunner:
         if self.awaits_first_step:
             self._number = register_steps(self, self.joining_ranks)
             self.meetings.register_for_join(self.joining_ranks)
+            self._early_starts.register_for_join(self.joining_ranks)
 
     def finish_steps_of_others(self) -> None:
         """Before `set_graph`, take the steps that ranks with more data have yet to take on the old graph."""
@@ -350,6 +355,17 @@ class OptimizerRunner:
         self.idle_steps += 1
         with self._idling(is_step=True):
             self.user_optimizer.step()
+
+    def attend_start(self) -> None:
+        """Start the averages that other ranks have started in their forward pass."""
+        with self._idling(is_step=False):
+            self.start()
+
+    def end_join(self) -> None:
+        """Discard a step that some rank has started and none has taken. All ranks have started it by now."""
+        if self._number is not None and self.has_started_step:
+            self.cancel_pending()
+            self._has_begun_step = False
 
     def attend_meeting(self) -> None:
         """Take part in a mean, or in a call that clips, for which other ranks meet before their step."""
@@ -381,7 +397,7 @@ class OptimizerRunner:
     @property
     def skipped_steps(self) -> int:
         """The number of gradients that no step has followed. Other ranks may have taken these steps."""
-        # A step that begins in the forward pass is announced even if all ranks then skip it.
+        # The others do not wait for a step whose average has started in the forward pass.
         if self.mixers.overlaps and self.algorithm.capabilities.overlaps_backward:
             return 0
         return self.backward_passes.skipped + self.backward_passes.is_skipping
@@ -466,6 +482,7 @@ class OptimizerRunner:
 
     traffic = property(attrgetter("methods.traffic"), doc="What this process has sent so far.")
     feedback = property(attrgetter("engine.feedback"), doc="The current `gain`, `excess_loss` and `is_delayed`.")
+    has_started_step = property(attrgetter("engine.has_started_step"), doc="Whether a forward pass has begun a step.")
     mixer = property(attrgetter("engine.mixer"), doc="Carries the averages.")
     bits = property(attrgetter("engine.bits"), doc="The bits per value of a packed mean between nodes, or None.")
     kept_weights = property(attrgetter("parameters.kept_weights"), doc="The weights in the optimizer's state.")

@@ -31,12 +31,8 @@ class SurvivingRunner(OptimizerRunner):
         self.awaits_first_step = self._world.size > 1
         self._lost_traffic = Traffic()
 
-    def start(self) -> None:
-        # A rank that has joined cannot take part in an operation while it waits in a step.
-        with tentative_step(self._number, self.step_count + 1):
-            super().start()
-
     def _synchronize_in_step(self) -> None:
+        # A rank that has joined cannot take part in an operation while it waits in a step.
         with tentative_step(self._number, self.step_count + 1):
             super()._synchronize_in_step()
 

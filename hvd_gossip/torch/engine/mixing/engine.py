@@ -450,6 +450,10 @@ class MixingEngine(Runner, Engine):
         overlaps = self._mixers.overlaps and self.algorithm.capabilities.overlaps_backward
         return overlaps and not self.flat.is_superseded and self._buffers.is_flat()
 
+    @property
+    def has_started_step(self) -> bool:
+        return self.pending.has_started_step
+
     def start_early(self) -> None:
         self.begin_step()
         if self.pending.has_started_early:

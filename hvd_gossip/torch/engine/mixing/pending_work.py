@@ -55,6 +55,7 @@ class PendingWork(DelegatingMixer):
     Attributes:
         guard: protects the parameters during a deferred average. Without one, no average is deferred.
         may_defer: False if the parameters have to be final at the end of this step.
+        has_started_step: whether `start_early` has begun the next step, even if none of its averages could overlap.
     """
 
     _mixer: RankMixer
@@ -78,6 +79,7 @@ class PendingWork(DelegatingMixer):
         super().__init__(mixer)
         self._end_deferred()
         self._early: list[tuple[Average, EarlyAverage]] = []
+        self.has_started_step = False
         self._late: list[tuple[Average, Work]] = []
         self._partial: WatchedPartialAverage | None = None
         self._bound: FlatParameters | None = None
@@ -174,6 +176,7 @@ class PendingWork(DelegatingMixer):
         self.finish_deferred()
         works = [early.work for _, early in self._early]
         self._early = []
+        self.has_started_step = False
         # All of them are awaited even if one fails, since the thread may still be writing.
         with ExitStack() as stack:
             for work in reversed(works):
@@ -247,6 +250,7 @@ class PendingWork(DelegatingMixer):
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
         self._blocking_mixes = 0
+        self.has_started_step = True
         for average in filter(self.can_overlap, averages):
             if self._bound and self._is_bound(average.buffers):
                 early = EarlyAverage(self._mixer.start(average), self._bound.layout.slots)
@@ -291,7 +295,8 @@ class PendingWork(DelegatingMixer):
         return ends_period
 
     def end_step(self) -> None:
-        """Tell a partial average that the step has ended, so that later changes are the script's."""
+        """End a step. A partial average takes later changes for the script's."""
+        self.has_started_step = False
         if self._partial:
             self._partial.end_step(self.traffic)
 

@@ -95,10 +95,10 @@ def test_a_plain_step_reads_only_the_forms_of_its_gradients(name, monkeypatch):
 
 @pytest.mark.parametrize("way", ["no_grad", "data", "new data"])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_the_write_of_one_rank_enters_the_mean_model(way, overlap):
+def test_the_write_of_one_rank_enters_the_mean_model_of_dpsgd(way, overlap):
     model = build_model()
     sgd = torch.optim.SGD(model.parameters(), lr=1e-9, momentum=0.9)
-    optimizer = hvd.DistributedOptimizer(sgd, graph="ring", overlap=model if overlap else None)
+    optimizer = hvd.DistributedOptimizer(sgd, graph="ring", algorithm="dpsgd", overlap=model if overlap else None)
     bias = model[2].bias
     expected = bias.detach() + (8 - bias.detach()) / hvd.size()
     for step in range(6):

@@ -319,6 +319,16 @@ def test_clipping_by_value_is_refused_on_all_shards(here, mesh, replicated):
         optimizer.step()
 
 
+def test_a_replica_that_overwrites_its_shards_alone_gets_an_error(here, mesh, replicated):
+    model, optimizer = distributed(mesh, graph="complete")
+    train(here, model, optimizer, range(3))
+    is_alone = mesh["replicate"].get_local_rank() == 0
+    if is_alone:
+        model[2].bias.data.fill_(8)
+    with pytest.raises(ValueError, match=r"has overwritten 2\.bias") if is_alone else nullcontext():
+        train(here, model, optimizer, range(3, 5))
+
+
 def test_loaded_replicas_that_differ_continue_from_their_mean(here, mesh, replicated):
     model, twin = sharded(mesh), sharded(mesh)
     earlier = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()), algorithm="local_sgd:period=50")

@@ -9,6 +9,7 @@
 - `CommonClipping` lets all ranks clip by the factor of their mean gradient.
 - `MissingGradients` fills in zeros for parameters that only other ranks have used.
 - `RankFeedback` measures the replicas, and applies the gain.
+- `WriteCheck` reports a parameter that only some ranks have overwritten.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from hvd_gossip.algorithms.feedback.loop import Block
 from hvd_gossip.algorithms.kept_weights import KeptWeights, has_custom_step
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.algorithms.optimizer_state import StateTensors
+from hvd_gossip.algorithms.registry import GOSSIP_ON_GRAPH
 from hvd_gossip.algorithms.runner import Runner
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
@@ -53,6 +55,7 @@ from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
 from hvd_gossip.torch.engine.mixing.overlap import ParameterGuard, warn_of_blocking
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 from hvd_gossip.torch.engine.mixing.state import RankState
+from hvd_gossip.torch.engine.mixing.write_check import WriteCheck
 from hvd_gossip.torch.engine.non_finite import ScalerState, unscale
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.torch_internals import call_after_backward, step_hooks
@@ -92,6 +95,7 @@ class MixingEngine(Runner, Engine):
         self._rank_feedback: RankFeedback | None = None
         self._clipping: CommonClipping | None = None
         self._missing: MissingGradients | None = None
+        self._write_check: WriteCheck | None = None
         self._shares_clipping = False
         self._fills_gradients = False
         self._has_final_gradient = False
@@ -107,6 +111,10 @@ class MixingEngine(Runner, Engine):
     def _connect_missing(self) -> None:
         with self._resources.collect():
             self._missing = MissingGradients(LateHeaders(self._world, self._guard))
+
+    def _connect_write_check(self) -> None:
+        with self._resources.collect():
+            self._write_check = WriteCheck(LateHeaders(self._world, self._guard), self.flat, self._parameters.names)
 
     @property
     def _clipping_ranks(self) -> World:
@@ -132,6 +140,11 @@ class MixingEngine(Runner, Engine):
             self._is_open = True
             if self._mixers.has_changed_graph:
                 self.set_schedule(self._mixers.schedule())
+        # A named algorithm averages whatever it finds, as in its paper.
+        if method.spec != GOSSIP_ON_GRAPH or self._world.size == 1:
+            self._write_check = None
+        elif not self._write_check:
+            self._connect_write_check()
         self._use_method(method, self._rank_feedback if has_feedback else None)
 
     def close(self) -> None:
@@ -226,7 +239,13 @@ class MixingEngine(Runner, Engine):
             if self.gain_loop:
                 self.gain_loop.is_plain = is_plain
             self._follow_writes(x)
+            if check := self._write_check:
+                check.begin_step(runner.is_idle)
             self.finish_step(update_buffers)
+            if check and self.pending.is_deferred:
+                self._callbacks.append(check.note_average)
+            elif check:
+                check.note_average()
             runner.step_count = self.step_count
             self._epochs.end_step()
             self._state.writes.end_step(self.algorithm, x, self._state.value)
@@ -234,6 +253,8 @@ class MixingEngine(Runner, Engine):
         self.pending.when_averaged(partial(after_average, self._callbacks, kept_weights))
         averaged_steps = self.algorithm.averaged_steps(self.step_count, self._state.value)
         self._parameters.trained.end_step(self.step_count, averaged_steps)
+        if check:
+            check.end_step()
         return result
 
     @property
@@ -397,6 +418,8 @@ class MixingEngine(Runner, Engine):
             self._baseline = self._create_baseline()
         if self._clipping:
             self._clipping.follow_parameters()
+        if self._write_check:
+            self._write_check.follow(self.flat)
         self._gradients.reset()
 
     def _create_baseline(self) -> Baseline | None:
@@ -430,9 +453,14 @@ class MixingEngine(Runner, Engine):
             self._connect_clipping()
         if self._missing:
             self._connect_missing()
+        if self._write_check:
+            self._connect_write_check()
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
-        self._state.writes.declare(self.flat.slots_of(tensors))
+        slots = self.flat.slots_of(tensors)
+        self._state.writes.declare(slots)
+        if slots and self._write_check:
+            self._write_check.excuse()
 
     def set_schedule(self, schedule: Schedule) -> None:
         if self.algorithm.delays_average:

@@ -200,6 +200,11 @@ class PendingWork(DelegatingMixer):
             work.then(lambda _: self._end_deferred())
         return work
 
+    @property
+    def is_deferred(self) -> bool:
+        """Whether the parameters are still being averaged."""
+        return self._deferred is not None
+
     def when_averaged(self, callback: AfterAverage) -> None:
         """Call a function before the script sees averaged parameters, with their ids, or None for all that are left."""
         if self._deferred is None:

@@ -326,7 +326,7 @@ def test_a_replica_that_overwrites_its_shards_alone_gets_an_error(here, mesh, re
     if is_alone:
         model[2].bias.data.fill_(8)
     with pytest.raises(ValueError, match=r"has overwritten 2\.bias") if is_alone else nullcontext():
-        train(here, model, optimizer, range(3, 5))
+        train(here, model, optimizer, range(3, 6))
 
 
 def test_loaded_replicas_that_differ_continue_from_their_mean(here, mesh, replicated):

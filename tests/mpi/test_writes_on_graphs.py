@@ -3,12 +3,12 @@
 import copy
 from contextlib import nullcontext
 
-import numpy as np
+import networkx as nx
 import pytest
 import torch
 from small_regression import OPTIMIZERS, batch, build_model, loss
 
-from hvd_gossip import torch as hvd
+from hvd_gossip import graphs, torch as hvd
 
 pytestmark = pytest.mark.usefixtures("initialized")
 WRITES = {
@@ -49,7 +49,7 @@ def test_a_rank_that_overwrites_a_parameter_alone_gets_an_error(way, name, overl
     if is_alone or hvd.size() == 1:
         WRITES[way](model[2].bias)
     with pytest.raises(ValueError, match=r"Rank 1 has overwritten 2\.bias") if is_alone else nullcontext():
-        train(model, optimizer, 2)
+        train(model, optimizer, 3)
     train(model, optimizer, 2)
 
 
@@ -71,7 +71,9 @@ def test_a_write_that_reaches_all_ranks_stays(way, overlap):
 
 def test_a_broadcast_may_replace_the_parameters_of_all_ranks_but_its_root():
     model = build_model(torch.float32)
-    slow_graph = 0.99 * np.eye(hvd.size()) + 0.01 / hvd.size()
+    edges = nx.complete_graph(hvd.size())
+    nx.set_edge_attributes(edges, 0.01, "weight")
+    slow_graph = graphs.from_networkx(edges)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.0), graph=slow_graph)
     model[2].bias.data.fill_(hvd.rank())
     train(model, optimizer, 3)
@@ -82,7 +84,7 @@ def test_a_broadcast_may_replace_the_parameters_of_all_ranks_but_its_root():
 def test_one_rank_may_clamp_nudge_or_restore_its_parameters():
     model, optimizer = build()
     model[2].bias.data.zero_()
-    for _ in range(4):
+    for _ in range(6):
         train(model, optimizer, 1)
         if hvd.rank() == 0:
             model[2].bias.data.clamp_(-1e-4, 1e-4)

@@ -8,14 +8,15 @@ of the rank's update. A sample of each parameter is enough to find the other wri
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.linalg import vector_norm
 
+from hvd_gossip.algorithms.feedback.loop import LAG
 from hvd_gossip.comm.transport.headers import LateHeaders
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.layout import Slot
@@ -50,7 +51,7 @@ class Interval(NamedTuple):
 class WriteCheck:
     """Compares samples of the parameters between steps. Only a rank that finds a large write waits for the others.
 
-    The samples are read one step later, so that the host does not wait for a GPU.
+    The samples are read `LAG` steps later, so that the host does not wait for a GPU.
 
     Args:
         headers: connects the ranks.
@@ -74,8 +75,7 @@ class WriteCheck:
         ]
         self._before_step: Sample = []
         self._after_step: Sample = []
-        self._newest: Interval | None = None
-        self._due: Interval | None = None
+        self._intervals: deque[Interval | None] = deque([None] * LAG, maxlen=LAG + 1)
 
     def excuse(self) -> None:
         """Accept what has been written since the last step, as after a broadcast."""
@@ -85,8 +85,7 @@ class WriteCheck:
         """Sample what the script has left. A rank that has joined runs no script, and so has omitted no write."""
         sample = self._sample()
         is_known = self._before_step and self._after_step and not is_idle
-        self._due = self._newest
-        self._newest = Interval(self._before_step, self._after_step, sample) if is_known else None
+        self._intervals.append(Interval(self._before_step, self._after_step, sample) if is_known else None)
         self._before_step = sample
         self._after_step = []
 
@@ -96,12 +95,12 @@ class WriteCheck:
             self._after_step = self._sample()
 
     def end_step(self) -> None:
-        """Compare the ranks' writes before the previous step. All ranks call this.
+        """Compare the ranks' writes of `LAG` steps ago. All ranks call this.
 
         Raises:
             ValueError: this rank has replaced a parameter, and another rank has written nothing.
         """
-        due = self._due
+        due = self._intervals[0]
         is_untouched = due is not None and all(map(is_same, due.after_step, due.after_script))
         name = None if due is None or is_untouched else self._find_replaced(due)
         header = self._headers.send({"is_untouched": is_untouched}, {}, waits=name is not None)
@@ -110,17 +109,21 @@ class WriteCheck:
 
     def _sample(self) -> Sample:
         pairs = zip(self._flat.buffers, self._positions, strict=True)
-        return [accelerator.HostCopy(buffer.take(positions)) for buffer, positions in pairs]
+        parts = [buffer.take(positions) for buffer, positions in pairs]
+        # NumPy has no bfloat16.
+        return [accelerator.HostCopy(part.to(torch.promote_types(part.dtype, torch.float32))) for part in parts]
 
+    @np.errstate(invalid="ignore", over="ignore")
     def _find_replaced(self, interval: Interval) -> str | None:
         """Return the name of a parameter that the script has replaced, if there is one."""
         for members, *copies in zip(self._members, *interval, strict=True):
-            before_step, after_step, after_script = (copy.values() for copy in copies)
-            written = vector_norm(after_script - after_step, dim=1)
-            stepped = vector_norm(after_step - before_step, dim=1)
-            is_replaced = (written > REPLACING_PART * vector_norm(after_step, dim=1)) & (written > MIN_STEPS * stepped)
-            if rows := is_replaced.nonzero().flatten().tolist():
-                return self._names.get(id(self._flat.parameters[members[rows[0]]]), "a parameter")
+            before_step, after_step, after_script = (copy.values().numpy() for copy in copies)
+            size = np.linalg.norm(after_step, axis=1)
+            stepped = np.linalg.norm(after_step - before_step, axis=1)
+            written = np.linalg.norm(after_script - after_step, axis=1)
+            is_replaced = written > np.maximum(REPLACING_PART * size, MIN_STEPS * stepped)
+            if is_replaced.any():
+                return self._names.get(id(self._flat.parameters[members[is_replaced.argmax()]]), "a parameter")
         return None
 
 
@@ -135,4 +138,4 @@ def sampled_positions(slots: Sequence[Slot], device: torch.device) -> Tensor:
 
 def is_same(first: accelerator.HostCopy, second: accelerator.HostCopy) -> bool:
     """Return whether two samples are equal."""
-    return torch.equal(first.values(), second.values())
+    return np.array_equal(first.values().numpy(), second.values().numpy())

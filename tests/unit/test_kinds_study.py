@@ -1,5 +1,6 @@
 """The study of kinds of model: its runs are paired, its baseline is allreduce, and its tables follow its rows."""
 
+import hashlib
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -8,7 +9,7 @@ import pytest
 import torch
 
 sys.path.append(str(Path(__file__).parents[2]))
-from mpi_scripts.studies.kinds import compare, runs as kinds_runs
+from mpi_scripts.studies.kinds import compare, runs as kinds_runs, wordnet
 from mpi_scripts.studies.kinds.models import KINDS, Lion
 from mpi_scripts.studies.pages import kinds as kinds_page
 from mpi_scripts.studies.results import Results, number
@@ -89,3 +90,15 @@ def test_one_model_on_all_batches_is_allreduce(tiny):
     separate = kinds_runs.train(run, may_merge=False)
     assert merged["loss"] == pytest.approx(separate["loss"], rel=1e-4)
     assert merged["bytes"] == separate["bytes"]
+
+
+def test_another_text_than_that_of_the_stored_runs_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("WNSEARCHDIR", str(tmp_path))
+    read = wordnet.categories.__wrapped__
+    with pytest.raises(SystemExit, match="Install Debian's package wordnet-base"):
+        read()
+    (tmp_path / "data.noun").write_text("  1 A header\n00000001 05 n 01 cat 0 000 | a small animal  \n")
+    with pytest.raises(SystemExit, match="has the checksum"):
+        read()
+    monkeypatch.setattr(wordnet, "CHECKSUM", hashlib.sha256(b"a small animal").hexdigest())
+    assert read() == [["a small animal"]]

@@ -38,7 +38,8 @@ TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
 MAX_EXCESS = 0.3
 """The cap falls while the excess loss is above this fraction of the recent decrease of the loss per step. The fraction
-is lower early in training, when the loss falls fastest."""
+is lower early in training, when the loss falls fastest. Up to twice as much helps some models as much as it hurts
+others, and four times as much makes a regression unstable."""
 NOISE_DECAY = 0.95
 """Per step, of the estimate of the excess loss's sampling error."""
 NOISE_MARGIN = 2

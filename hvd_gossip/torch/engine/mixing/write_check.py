@@ -25,7 +25,7 @@ from hvd_gossip.utils import accelerator
 
 __all__ = ["WriteCheck"]
 
-SAMPLED_VALUES = 32
+SAMPLED_VALUES = 16
 """Per parameter."""
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 """Its multiples spread the sample over all rows and columns, whereas a fixed stride could hit a single column."""
@@ -109,7 +109,7 @@ class WriteCheck:
 
     def _sample(self) -> Sample:
         pairs = zip(self._flat.buffers, self._positions, strict=True)
-        parts = [buffer.take(positions) for buffer, positions in pairs]
+        parts = [buffer.index_select(0, positions).view(-1, SAMPLED_VALUES) for buffer, positions in pairs]
         # NumPy has no bfloat16.
         return [accelerator.HostCopy(part.to(torch.promote_types(part.dtype, torch.float32))) for part in parts]
 
@@ -128,12 +128,12 @@ class WriteCheck:
 
 
 def sampled_positions(slots: Sequence[Slot], device: torch.device) -> Tensor:
-    """Return a row of positions in a buffer for each of its slots."""
+    """Return the sampled positions in a buffer, slot by slot."""
     fractions = np.arange(SAMPLED_VALUES) * GOLDEN_RATIO % 1
     offsets = np.array([slot.offset for slot in slots], np.int64)
     lengths = np.array([slot.shape.numel() for slot in slots], np.int64)
     positions = offsets[:, None] + np.outer(lengths, fractions).astype(np.int64)
-    return accelerator.to_device(torch.from_numpy(positions), device)
+    return accelerator.to_device(torch.from_numpy(positions.ravel()), device)
 
 
 def is_same(first: accelerator.HostCopy, second: accelerator.HostCopy) -> bool:

@@ -341,7 +341,8 @@ def weights_matrix(topology: Topology, device: torch.device, dtype: torch.dtype)
     entries = coordinate_matrix(topology)
     indices = to_device(entries.indices(), device)
     weights = to_device(entries.values().to(dtype), device)
-    return torch.sparse_coo_tensor(indices, weights, entries.shape, check_invariants=False, is_coalesced=True)
+    shape = entries.shape
+    return torch.sparse_coo_tensor(indices, weights, shape, device=device, check_invariants=False, is_coalesced=True)
 
 
 def csr_matrix(matrix: sp.csr_array) -> Tensor:

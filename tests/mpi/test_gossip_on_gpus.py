@@ -1,5 +1,6 @@
 """What a step of gossip costs on a pretended GPU."""
 
+import copy
 import gc
 import threading
 from functools import partial
@@ -162,6 +163,25 @@ def test_the_script_of_a_late_step_never_waits_for_the_gpu(late_gpu, monkeypatch
     torch.testing.assert_close(values, on_cpu.values())
     excess_losses = [loop.optimizer.gossip.feedback.excess_loss for loop in (on_gpu, on_cpu)]
     assert excess_losses[0] == pytest.approx(excess_losses[1], rel=1e-3)
+
+
+@pytest.mark.ranks(2, 4, reason="one rank sends nothing")
+def test_late_steps_resume_and_join_while_the_gpu_is_behind(late_gpu):
+    def train(device, resumes):
+        loop = Loop(device)
+        for step in range(7 + 2 * hvd.rank()):
+            loop.step()
+            if resumes and step == 4:
+                loop.optimizer.load_state_dict(copy.deepcopy(loop.optimizer.state_dict()))
+        hvd.join()
+        values = loop.values()
+        # The ranks shut down with this step's mean and sums under way.
+        assert loop.step()
+        return values
+
+    expected = train("cpu", resumes=False)
+    late_gpu.is_behind = True
+    torch.testing.assert_close(train("cuda", resumes=True), expected)
 
 
 @pytest.mark.ranks(2, 4, reason="one rank sends nothing")

@@ -79,7 +79,7 @@ class GossipEngine(MeanEngine):
         ranks = self._runner.joining_ranks
         with self._resources.collect():
             self._ranks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("reports"))
-            self._sums_comm = ranks.duplicate()
+            self._summing_ranks = CollectiveChecks(ranks.duplicate())
         self.feedback = self._delays = delays
         self._leader = Leader()
         self._opening: Header | None = None
@@ -322,7 +322,7 @@ class GossipEngine(MeanEngine):
             options=leading,
         )
         self._decrease = 0.0
-        return PendingReport(self._ranks, self._sums_comm, own)
+        return PendingReport(self._ranks, self._summing_ranks, own)
 
     def _block(self, report: Report, run: int) -> bool:
         """Take the mean in the step, because the script has not waited for it."""

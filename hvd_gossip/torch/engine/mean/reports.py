@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -21,9 +21,6 @@ from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.mean_gradients.rounds import Rounds
 from hvd_gossip.torch.engine.plain_loop import Cause
 from hvd_gossip.utils.accelerator import HostCopy
-
-if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
 
 __all__ = ["PURPOSE", "Leader", "OwnReport", "PendingReport", "Report"]
 
@@ -118,7 +115,7 @@ class PendingReport:
 
     Args:
         ranks: Exchange the headers.
-        sums_comm: The same ranks, for the sums. A second thread may start those.
+        summing_ranks: The same ranks on another communicator, because a second thread may start the sums.
         own: What this rank says.
 
     Attributes:
@@ -126,9 +123,9 @@ class PendingReport:
         finds_write: Whether `own.unread_write` has turned out true, once the sums have arrived.
     """
 
-    def __init__(self, ranks: CollectiveChecks, sums_comm: Intracomm, own: OwnReport) -> None:
+    def __init__(self, ranks: CollectiveChecks, summing_ranks: CollectiveChecks, own: OwnReport) -> None:
         self._ranks = ranks
-        self._sums_comm = sums_comm
+        self._summing_ranks = summing_ranks
         self.is_irregular = own.has_written or bool(own.causes)
         self.finds_write = False
         flags: dict[str, Any] = {cause.name: cause in own.causes for cause in Cause}
@@ -149,7 +146,7 @@ class PendingReport:
         for index, copy in self._copies.items():
             self._sums[index] = float(copy.values())
         self.finds_write = bool(self._sums[0])
-        return start_allreduce(self._sums_comm, self._sums, MPI.SUM).Test
+        return start_allreduce(self._summing_ranks.comm, self._sums, MPI.SUM).Test
 
     def leave_sums_to(self, rounds: Rounds) -> None:
         """Let the thread of a round whose buckets are under way start the sums, if they still wait for a GPU."""

@@ -33,7 +33,8 @@ MIN_STEPS = 10
 """A write is reported only if it moves a parameter further than this many steps like the last one."""
 WRITTEN_ALONE = (
     "Rank {rank} has overwritten {name}, but other ranks have not. On a graph, the average with their values undoes "
-    "most of that write. Write on all ranks, or call hvd.broadcast_parameters after the write."
+    "most of that write. Write on all ranks, or let all of them call hvd.broadcast_parameters with "
+    "root_rank={rank} after the write."
 )
 
 Sample = list[accelerator.HostCopy]

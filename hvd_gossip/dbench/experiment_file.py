@@ -228,6 +228,8 @@ def check(experiment: Experiment, checks_methods: bool = True) -> None:
             raise ValueError(
                 f"{entry} needs a new folder, because this experiment was begun without validation samples."
             )
+    if experiment.tune_epochs and not any(grid.is_tuned for grid in grids.values()):
+        raise ValueError("tune_epochs requires several learning_rates or a search, since nothing is tuned otherwise.")
     if experiment.tune_epochs and experiment.budgets:
         raise ValueError(f"tune_epochs cannot be combined with {experiment.budgets[0]}. Remove one of them.")
     if runs > MAX_RUNS:

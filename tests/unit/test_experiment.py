@@ -80,6 +80,8 @@ def test_tuning_runs_can_be_shorter_but_not_change_their_length(tmp_path):
     assert {(spec.is_tuning, spec.options["epochs"]) for spec in current_specs(experiment)} == {(True, 2), (False, 8)}
     with pytest.raises(ValueError, match="differs in tune_epochs"):
         execute.dry_run(experiment_file.read(written(tmp_path, tune_epochs=3, **entries)))
+    with pytest.raises(ValueError, match="tune_epochs requires several learning_rates"):
+        experiment_file.read(written(tmp_path, tune_epochs=2))
     with pytest.raises(ValueError, match="tune_epochs cannot be combined with equal_steps"):
         experiment_file.read(written(tmp_path, tune_epochs=2, equal_steps=True, **entries))
 

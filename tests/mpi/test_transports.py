@@ -196,7 +196,8 @@ def test_mpi_gets_the_memory_of_a_device_in_single_messages_only(here, gpu, monk
     started = []
     start = Edges.start
     monkeypatch.setattr(Edges, "start", lambda edges, *rest: started.append(1) or start(edges, *rest))
-    _, optimizer = trained(here, transport="mpi", graph="ring")
+    # Gossip would copy its samples of the parameters to the host.
+    _, optimizer = trained(here, transport="mpi", graph="ring", algorithm="dpsgd")
     assert optimizer.gossip.transport_details == "mpi, in the memory of GPUs"
     assert (len(started), gpu.host) == (6 * (here.size > 1), {})
 

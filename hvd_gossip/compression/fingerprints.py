@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.compression.four_bits import fingerprint
+from hvd_gossip.compression.four_bits import plan_fingerprint
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.tensors import has_no_gaps
 
-__all__ = ["Fingerprints", "checksums", "compare_fingerprints", "read_fingerprints", "take_fingerprints"]
+__all__ = [
+    "Fingerprints",
+    "RepeatedFingerprints",
+    "checksums",
+    "compare_fingerprints",
+    "read_fingerprints",
+    "take_fingerprints",
+]
 
 
 class Fingerprints(NamedTuple):
@@ -53,30 +60,67 @@ def plain_copy(tensor: Tensor) -> Tensor:
     return copy if copy.itemsize > 1 else copy.view(torch.uint8).short()
 
 
-def take_fingerprints(tensors: Sequence[Tensor | None]) -> Fingerprints:
-    """Return a fingerprint of each tensor, with one kernel call per device and dtype. All kernels give the same one."""
-    kinds = defaultdict[tuple[int, torch.dtype], list[tuple[int, Tensor, int]]](list)
-    for index, tensor in enumerate(tensors):
-        if tensor is None:
-            continue
-        if tensor.layout is not torch.strided:
-            tensor = tensor.detach().to_dense()
+class Plan:
+    """The kernel calls that take the fingerprints of some tensors, one for each device and dtype.
+
+    Attributes:
+        is_reusable: Whether it holds for as long as the tensors keep their addresses, strides and sizes.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor | None]) -> None:
+        self._length = len(tensors)
+        self._copies: list[Tensor] = []
+        kinds = defaultdict[tuple[int, torch.dtype], list[tuple[int, Tensor, int]]](list)
+        for index, tensor in enumerate(tensors):
+            if tensor is None:
+                continue
+            seed = 0
+            if tensor.layout is not torch.strided or tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
+                tensor, seed = self._make_readable(tensor)
+            # The number of a device is much faster to compare than the device.
+            kinds[tensor.get_device(), tensor.dtype].append((index, tensor, seed))
+        self._calls = []
+        for members in kinds.values():
+            indices, values, seeds = zip(*members, strict=True)
+            self._calls.append((list(indices), plan_fingerprint(values, seeds)))
+        # A complex tensor can be conjugated without a change of its memory.
+        self.is_reusable = not self._copies and not any(dtype.is_complex for _, dtype in kinds)
+
+    def _make_readable(self, given: Tensor) -> tuple[Tensor, int]:
+        """Return a tensor whose memory holds just the given values, and the seed of its fingerprint."""
+        tensor = given if given.layout is torch.strided else given.detach().to_dense()
         if tensor.is_conj() or tensor.is_neg():
             tensor = tensor.detach().resolve_conj().resolve_neg()
-        seed = 0
-        if not tensor.is_contiguous():
-            if has_no_gaps(tensor.shape, tensor.stride()):
-                # A transposed matrix has the same memory, so the strides have to count too.
-                seed = 1 + hash(tensor.stride()) % 2**32
-            else:
-                tensor = plain_copy(tensor)
-        # The number of a device is much faster to compare than the device.
-        kinds[tensor.get_device(), tensor.dtype].append((index, tensor, seed))
-    batches = []
-    for members in kinds.values():
-        indices, values, seeds = zip(*members, strict=True)
-        batches.append((list(indices), fingerprint(values, seeds)))
-    return Fingerprints(len(tensors), batches)
+        if not (tensor.is_contiguous() or has_no_gaps(tensor.shape, tensor.stride())):
+            tensor = plain_copy(tensor)
+        if tensor is not given:
+            self._copies.append(tensor)
+        # A transposed matrix has the same memory, so the strides have to count too.
+        return tensor, 0 if tensor.is_contiguous() else 1 + hash(tensor.stride()) % 2**32
+
+    def run(self) -> Fingerprints:
+        return Fingerprints(self._length, [(indices, take()) for indices, take in self._calls])
+
+
+def take_fingerprints(tensors: Sequence[Tensor | None]) -> Fingerprints:
+    """Return a fingerprint of each tensor. All kernels give the same one."""
+    return Plan(tensors).run()
+
+
+class RepeatedFingerprints:
+    """Takes the fingerprints of dense tensors that seldom move, such as parameters, with a plan that is made once."""
+
+    def __init__(self) -> None:
+        self._plan: Plan | None = None
+        self._places: list[Any] = []
+
+    def take(self, tensors: Sequence[Tensor]) -> Fingerprints:
+        """Return the same as `take_fingerprints`."""
+        places = [(tensor.data_ptr(), tensor.nbytes, tensor.stride()) for tensor in tensors]
+        plan = self._plan if self._plan and places == self._places else Plan(tensors)
+        self._plan = plan if plan.is_reusable else None
+        self._places = places
+        return plan.run()
 
 
 def read_fingerprints(*taken: Fingerprints) -> list[int]:

@@ -21,7 +21,7 @@ from kernel_choice import use_kernels
 from small_regression import packed_squares
 
 from hvd_gossip.compression import few_bits, four_bits
-from hvd_gossip.compression.fingerprints import checksums, read_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import RepeatedFingerprints, checksums, read_fingerprints, take_fingerprints
 from hvd_gossip.compression.four_bits import cpu
 from hvd_gossip.mixing.kernels import segments, updates
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
@@ -214,6 +214,30 @@ def test_all_kernels_give_the_same_fingerprints(name, monkeypatch):
     use(name, monkeypatch)
     monkeypatch.setattr(four_bits, "PIECE_ROWS", 2)
     assert read_fingerprints(take_fingerprints(tensors)) == expected
+
+
+@pytest.mark.parametrize("name", ["c", "triton", "operators"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.complex64])
+def test_repeated_fingerprints_follow_each_change_of_a_parameter(dtype, name, monkeypatch):
+    use(name, monkeypatch)
+    parameter = torch.nn.Parameter(noise(0, 6, 6).to(dtype) * (1 + 1j if dtype.is_complex else 1))
+    changes = [
+        lambda values: values.mul_(2),
+        lambda values: values + 1,
+        lambda values: values[:4],
+        lambda values: values[:, :4],
+        lambda values: values.mul_(2),
+        lambda values: values.contiguous() + 1,
+        lambda values: values.t(),
+        lambda values: values.conj() if dtype.is_complex else values.double(),
+    ]
+    repeated = RepeatedFingerprints()
+    found = read_fingerprints(repeated.take([parameter]))
+    for change in changes:
+        parameter.data = change(parameter.data)
+        found += read_fingerprints(repeated.take([parameter]))
+        assert found[-1:] == read_fingerprints(take_fingerprints([parameter]))
+    assert len(set(found)) == len(found)
 
 
 @pytest.mark.slow

@@ -31,7 +31,8 @@ Memory (1973), doi:10.1002/j.1538-7305.1973.tb02008.x, for sizes that follow the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from types import ModuleType
 
 import torch
@@ -49,10 +50,10 @@ __all__ = [
     "FIRST_DTYPE",
     "add_up",
     "count_blocks",
-    "fingerprint",
     "first_sizes",
     "learn_sizes",
     "pack",
+    "plan_fingerprint",
     "sizes_of",
     "unpack",
 ]
@@ -150,13 +151,20 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
         plain_kernels(packed).unpack(None, packed[place], sizes[at], growth_at(age))
 
 
-def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int]) -> Tensor:
-    """Return each seed plus a number that changes with its tensor. These have one device and dtype, and no gaps."""
+def plan_fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int]) -> Callable[[], Tensor]:
+    """Return a function that gives each seed plus a number that changes with its tensor.
+
+    The tensors have one device and dtype, and no gaps. The caller keeps them at their addresses.
+    """
     word = torch.int32 if tensors[0].dtype.to_real().itemsize >= 4 else torch.int16
     if fused := KERNELS.triton(tensors[0].device):
-        return fused.fingerprint(tensors, seeds, word.itemsize)
+        return fused.plan_fingerprint(tensors, seeds, word.itemsize)
     if plain_kernels(tensors[0]) is cpu:
-        return cpu.fingerprint(tensors, seeds, word.itemsize)
+        return cpu.plan_fingerprint(tensors, seeds, word.itemsize)
+    return partial(fingerprint_by_operators, tensors, seeds, word)
+
+
+def fingerprint_by_operators(tensors: Sequence[Tensor], seeds: Sequence[int], word: torch.dtype) -> Tensor:
     totals = []
     for tensor, seed in zip(tensors, seeds, strict=True):
         words = as_real(tensor.detach().as_strided([tensor.numel()], [1])).view(word)
@@ -211,7 +219,8 @@ def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Te
         unpack(packed, sizes, part, age=100)
     total, errors = add_up(packed.expand(3, -1), 1 / 3, errors, sizes)
     learn_sizes(sizes, total, age=100)
-    return [values, total, errors, sizes, *fingerprint([sizes], [0]), *fingerprint([sizes.view(torch.int32)], [1])]
+    fingerprints = [plan_fingerprint([words], [seed])() for seed, words in enumerate([sizes, sizes.view(torch.int32)])]
+    return [values, total, errors, sizes, *fingerprints]
 
 
 KERNELS = Kernels(f"{__name__}._cpu", f"{__name__}.gpu", example)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch import Tensor
 from hvd_gossip.compression.four_bits.reference import BLOCK
 from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["add_up", "fingerprint", "first_sizes", "library", "pack", "unpack"]
+__all__ = ["add_up", "first_sizes", "library", "pack", "plan_fingerprint", "unpack"]
 
 
 @lru_cache(maxsize=1)
@@ -47,14 +47,18 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
     library().unpack(out, address(packed), address(sizes), blocks_of(sizes), ctypes.c_int32(growth or 0))
 
 
-def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Tensor:
-    """Return a number for each tensor that changes with the words in its memory, their order and its seed."""
-    totals = array("q", seeds)
+def plan_fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Callable[[], Tensor]:
+    """Return a function that gives each tensor a number, which changes with its words, their order and its seed."""
     addresses = array("Q", map(Tensor.data_ptr, tensors))
     lengths = array("Q", [tensor.nbytes // word_bytes for tensor in tensors])
-    columns = [ctypes.c_void_p(column.buffer_info()[0]) for column in (totals, addresses, lengths)]
-    library().add_fingerprints(*columns, ctypes.c_size_t(len(tensors)), word_bytes)
-    return torch.frombuffer(totals, dtype=torch.int64)
+
+    def take() -> Tensor:
+        totals = array("q", seeds)
+        columns = [ctypes.c_void_p(column.buffer_info()[0]) for column in (totals, addresses, lengths)]
+        library().add_fingerprints(*columns, ctypes.c_size_t(len(seeds)), word_bytes)
+        return torch.frombuffer(totals, dtype=torch.int64)
+
+    return take
 
 
 def address(tensor: Tensor) -> ctypes.c_void_p:

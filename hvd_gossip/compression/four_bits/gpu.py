@@ -7,7 +7,7 @@ are read as bytes. Tensors in bfloat16 are passed as 16-bit words. `reference` e
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, count, repeat
 
 import torch
@@ -37,7 +37,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
 )
 from hvd_gossip.utils import accelerator
 
-__all__ = ["add_up", "fingerprint", "pack", "unpack"]
+__all__ = ["add_up", "pack", "plan_fingerprint", "unpack"]
 
 BLOCK_BYTES = tl.constexpr(reference.BLOCK_BYTES)
 HALF = tl.constexpr(reference.BLOCK // 2)
@@ -83,17 +83,22 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
     launch(unpack_kernel, count_tiles(sizes), *arguments, writes=values is not None, is_whole=is_whole(out))
 
 
-def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Tensor:
-    """Return a number for each tensor that changes with the words in its memory, their order and its seed."""
+def plan_fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Callable[[], Tensor]:
+    """Return a function that gives each tensor a number, which changes with its words, their order and its seed."""
     lengths = [tensor.nbytes // word_bytes for tensor in tensors]
     tile_length = FINGERPRINT_ROWS.value * COLUMNS.value
     *first_tiles, tiles = accumulate([-(-length // tile_length) for length in lengths], initial=0)
     segments = map(NUMBERED_ENTRY.pack, lengths, repeat(1), first_tiles, count(), map(Tensor.data_ptr, tensors))
     # The sums lie behind the table, so that they need no launch of their own to start from the seeds.
-    table = bytearray().join([*segments, struct.pack(f"{len(seeds)}q", *seeds)])
-    entries = accelerator.to_device(torch.frombuffer(table, dtype=torch.int64), tensors[0].device)
-    launch(fingerprint_kernel, tiles, entries, len(tensors), is_short=word_bytes == 2)
-    return entries[-len(seeds) :]
+    table = b"".join([*segments, struct.pack(f"{len(seeds)}q", *seeds)])
+    device = tensors[0].device
+
+    def take() -> Tensor:
+        entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), device)
+        launch(fingerprint_kernel, tiles, entries, len(seeds), is_short=word_bytes == 2)
+        return entries[-len(seeds) :]
+
+    return take
 
 
 def is_whole(values: Tensor) -> bool:

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.look_ahead import CommonStep, inner_product, with_attributes_of
-from hvd_gossip.compression.fingerprints import Fingerprints, compare_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import Fingerprints, RepeatedFingerprints, compare_fingerprints
 from hvd_gossip.mixing.kernels.tensor_lists import Outline, TensorList
 from hvd_gossip.mixing.kernels.updates import copy_either
 from hvd_gossip.mixing.layout import kind_of
@@ -70,6 +70,7 @@ class CommonModel:
         self.unread_write: Tensor | bool = False
         self._equals_parameters = False
         self.has_edited_state = False
+        self._fingerprints = RepeatedFingerprints()
         self.left: Fingerprints | None = None
         self._state: StateStamps | None = None
 
@@ -86,7 +87,7 @@ class CommonModel:
     def watch(self, compares_values: bool) -> None:
         """Remember what a step has left. The values of the parameters take a pass."""
         self._state = StateStamps(self._runner.user_optimizer)
-        self.left = take_fingerprints(self.values) if compares_values else None
+        self.left = self._fingerprints.take(self.values) if compares_values else None
 
     def note_loaded_state(self) -> None:
         """Take the parameters and the optimizer's state for the script's own."""
@@ -152,7 +153,7 @@ class CommonModel:
         self._find_state_edit()
         if self.has_written or self.left is None:
             return self.has_written
-        return compare_fingerprints([self.left], [take_fingerprints(self.values)], waits)
+        return compare_fingerprints([self.left], [self._fingerprints.take(self.values)], waits)
 
     def go_back(self, measures: bool, waits: bool = True) -> Tensor | float:
         """Give the parameters the common values, unless the script has written to them. Return the excess loss.

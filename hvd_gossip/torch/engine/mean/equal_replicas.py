@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.compression.fingerprints import Fingerprints, checksums, take_fingerprints
+from hvd_gossip.compression.fingerprints import Fingerprints, RepeatedFingerprints, checksums
 from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
 from hvd_gossip.torch.engine.loaded_state import leader_of
 from hvd_gossip.torch.engine.replica_copy import average_parameters, copy_replica
@@ -29,6 +29,7 @@ class HiddenWrites:
     """Finds the writes through `data`, which PyTorch does not count. On a GPU, the answer may come some steps later."""
 
     def __init__(self) -> None:
+        self._fingerprints = RepeatedFingerprints()
         self.forget()
 
     def forget(self) -> None:
@@ -38,12 +39,12 @@ class HiddenWrites:
 
     def remember(self, parameters: Sequence[Tensor]) -> None:
         """Note the values that a step has left."""
-        self._left = take_fingerprints(parameters)
+        self._left = self._fingerprints.take(parameters)
 
     def look(self, parameters: Sequence[Tensor]) -> None:
         """Start to compare the values with these."""
         if self._left:
-            pairs = zip(self._left.batches, take_fingerprints(parameters).batches, strict=True)
+            pairs = zip(self._left.batches, self._fingerprints.take(parameters).batches, strict=True)
             self._changes.extend(HostCopy((old != new).any()) for (_, old), (_, new) in pairs)
         self._left = None
 

@@ -14,6 +14,7 @@ import torch
 from pretended_cuda import tensors_in
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
+from hvd_gossip.compression import fingerprints, four_bits
 from hvd_gossip.mixing.kernels.segments import Kernels
 
 MODULES = [
@@ -147,5 +148,7 @@ def counted_costs(monkeypatch):
         for module in map(import_module, MODULES):
             patch.setattr(module, "launch", partial(costs.run_kernel, module.launch))
         patch.setattr(Kernels, "triton", on_gpus)
+        # A kept plan would go on with the kernels that it has chosen before `uses_triton` changed.
+        patch.setattr(fingerprints, "plan_fingerprint", lambda *given: lambda: four_bits.plan_fingerprint(*given)())
         patch.setattr(threading.Thread, "run", run_counted)
         yield costs

@@ -238,9 +238,8 @@ def test_sampled_estimates_are_unbiased():
     sampler, excesses = Sampler(lengths), []
     for seed in range(200):
         starts = np.cumsum([0, *lengths])
-        where = np.concatenate(
-            [np.arange(sum(lengths))[a:][s] for a, s in zip(starts, sampler.coordinates(seed), strict=False)]
-        )
+        coordinates = zip(starts, *sampler.coordinates(seed), strict=False)
+        where = np.concatenate([first + start + step * np.arange(count) for first, start, step, count in coordinates])
         total = sampler.contribution(g[:, where], x[:, where], x[:, where])
         assert len(total) == sampler.length < sum(lengths) / 100
         excesses.append(sampler.estimates(total / 8).excess)

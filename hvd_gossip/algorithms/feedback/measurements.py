@@ -7,7 +7,7 @@ ranks take the same decisions without waiting for each other in the current step
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,7 +18,9 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.trained import Trained
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
+from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.mixing.kernels.updates import Coordinates
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -106,9 +108,9 @@ class Measurements:
         like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
         return self._plan_sample(trained, coordinates, like)
 
-    def _plan_sample(self, trained: Trained, coordinates: Sequence[slice], like: Tensor) -> Take:
-        """Return a function that samples the parameters, or tensors of their shapes, as `statistics.take` does."""
-        return partial(statistics.take, coordinates=coordinates, rows=trained.rows, like=like)
+    def _plan_sample(self, trained: Trained, coordinates: Coordinates, like: Tensor) -> Take:
+        """Return a function that samples the parameters, or tensors of their shapes, as `updates.sample` does."""
+        return partial(updates.sample, coordinates=coordinates, rows=trained.rows, like=like)
 
     def _complete_samples(self, samples: Tensor) -> Tensor:
         """Return the samples of whole replicas; a rank that holds a shard has taken only a part of them."""

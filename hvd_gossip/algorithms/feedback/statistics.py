@@ -11,13 +11,12 @@ from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from hvd_gossip.graphs.seeds import hash64
-from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.mixing.kernels.updates import Coordinates
 
-__all__ = ["Estimates", "Sampler", "real_length", "sampler", "take"]
+__all__ = ["Estimates", "Sampler", "real_length", "sampler"]
 
 MIN_SAMPLES = 32
 """Coordinates of a tensor, unless it has fewer."""
@@ -68,20 +67,20 @@ class Sampler:
     def __init__(self, lengths: Sequence[int]) -> None:
         part = min(SAMPLED_PART, MAX_SAMPLES / max(1, sum(lengths)))
         counts = [min(length, max(MIN_SAMPLES, int(part * length))) for length in lengths]
-        self._strides = [coprime_stride(length, count) for length, count in zip(lengths, counts, strict=True)]
+        self._strides = np.array(list(map(coprime_stride, lengths, counts)), np.int64)
         self._counts = np.array(counts, np.int64)
-        self._spans = (self._counts - 1) * np.array(self._strides, np.int64) + 1
-        self._choices = (np.array(lengths) - self._spans + 1).astype(np.uint64)
+        spans = (self._counts - 1) * self._strides + 1
+        self._choices = (np.array(lengths) - spans + 1).astype(np.uint64)
         self._firsts = np.cumsum(self._counts) - self._counts
         # Each sampled coordinate stands for this many of its tensor.
         self._weights = np.repeat(np.array(lengths) / self._counts, self._counts)
         self.length = 3 * len(self._weights) + 2 * len(lengths) + 3
 
-    def coordinates(self, seed: int) -> list[slice]:
+    def coordinates(self, seed: int) -> Coordinates:
         """Return the coordinates of each tensor in the measurement of this number."""
         keys = np.arange(len(self._counts), dtype=np.uint64) + np.uint64(seed << 24)
         starts = (hash64(keys) % self._choices).astype(np.int64)
-        return list(map(slice, starts.tolist(), (starts + self._spans).tolist(), self._strides))
+        return Coordinates(starts, self._strides, self._counts)
 
     def spread(self, numbers: Sequence[float]) -> np.ndarray:
         """Return a number of each tensor, repeated for each of its samples."""
@@ -163,27 +162,3 @@ def coprime_stride(length: int, count: int) -> int:
 def real_length(tensor: Tensor) -> int:
     """Return the number of real values in a tensor."""
     return tensor.numel() * (2 if tensor.is_complex() else 1)
-
-
-def take(tensors: TensorList, coordinates: Sequence[slice], rows: int, like: Tensor) -> Tensor:
-    """Return the sampled values of some tensors, `[rows, samples]`, on the device and in the dtype of `like`.
-
-    Args:
-        tensors: each holds `rows` replicas; None stands for zeros.
-        coordinates: of each tensor.
-        rows: the number of replicas.
-        like: gives the device and the dtype.
-    """
-    matrices = tensors.as_matrices(rows)
-    forms = matrices.forms
-    row_strides = (forms.row_bytes // forms.itemsizes).tolist()
-    parts = []
-    for matrix, row_stride, where in zip(matrices.tensors, row_strides, coordinates, strict=True):
-        size = (rows, (where.stop - where.start - 1) // where.step + 1)
-        if matrix is None:
-            parts.append(like.new_zeros(size))
-        else:
-            parts.append(matrix.as_strided(size, (row_stride, where.step), matrix.storage_offset() + where.start))
-    if forms.missing or len(forms.by_kind) > 1:
-        parts = [part.to(like) for part in parts]
-    return torch.cat(parts, dim=1).to(like)

@@ -66,6 +66,15 @@ def correct_momenta_kernel(table, count, kind: tl.constexpr):
 
 
 @triton.jit(do_not_specialize=["count"])
+def sample_kernel(table, count, kind: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    # `factor_of` would round a long stride.
+    stride = tl.load(segment + 3).to(tl.float64, bitcast=True).to(tl.int64)
+    for row in range(rows_of(segment)):
+        store_values(segment, 0, row, at, length, load_values(segment, 1, row, at * stride, length * stride, kind), 0)
+
+
+@triton.jit(do_not_specialize=["count"])
 def inner_product_kernel(table, count, kind: tl.constexpr):
     segment, length, _, at = find_segment(table, count)
     products = tl.zeros(at.shape, tl.float32)

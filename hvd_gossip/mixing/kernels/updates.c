@@ -43,6 +43,18 @@ correct_momenta(const Segment *segments, int count)
     }
 }
 
+void
+sample(const Segment *segments, int count)
+{
+    EACH_ROW(segment, row) {
+        float *out = ROW(float, segment, 0, row);
+        const float *values = ROW(float, segment, 1, row);
+        const int64_t stride = (int64_t)segment->factor;
+        for (int64_t i = 0; i < segment->length; i++)
+            out[i] = values[i * stride];
+    }
+}
+
 CLONES void
 inner_product(const Segment *segments, int count)
 {

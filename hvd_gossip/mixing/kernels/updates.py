@@ -1,4 +1,4 @@
-"""Elementwise changes of parameters, such as gossip's gain and momentum correction, and its inner product.
+"""Elementwise changes of parameters, such as gossip's gain and momentum correction, and its measurements.
 
 A value that has not changed contributes a difference of exactly zero, even if it is infinite, as masked logits are.
 """
@@ -13,9 +13,27 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.kernels.segments import BLOCK, TILE_BLOCKS, Kernels, column_of, fill_table
-from hvd_gossip.mixing.kernels.tensor_lists import DENSE, Mask, TensorList, elementwise, layout_of
+from hvd_gossip.mixing.kernels.tensor_lists import DENSE, Column, Mask, TensorList, elementwise, layout_of
 
-__all__ = ["Corrections", "copy_either", "correct_momenta", "inner_product", "lerp", "scale_updates", "subtract"]
+__all__ = [
+    "Coordinates",
+    "Corrections",
+    "copy_either",
+    "correct_momenta",
+    "inner_product",
+    "lerp",
+    "sample",
+    "scale_updates",
+    "subtract",
+]
+
+
+class Coordinates(NamedTuple):
+    """Evenly spaced real values of each of some tensors: the first one, their distance and their number."""
+
+    starts: np.ndarray
+    strides: np.ndarray
+    counts: np.ndarray
 
 
 class Corrections(NamedTuple):
@@ -117,6 +135,31 @@ def inner_product(gradients: TensorList, ahead: TensorList, common: TensorList) 
     return sums[0].to(device) if len(sums) == 1 else torch.stack([part.to(device) for part in sums]).sum()
 
 
+def sample(tensors: TensorList, coordinates: Coordinates, rows: int, like: Tensor) -> Tensor:
+    """Return some values of all tensors, `[rows, samples]`, on the device and in the dtype of `like`.
+
+    Each tensor holds `rows` replicas, and None stands for zeros.
+    """
+    starts, strides, counts = coordinates
+    matrices = tensors.as_matrices(rows)
+    forms = matrices.forms
+    firsts = counts.cumsum() - counts
+    out = like.new_zeros(rows, int(counts.sum()))
+    # The kernels read by address, so nothing else would stop them at the end of a tensor.
+    fits = (starts + (counts - 1) * strides < forms.lengths // rows) & (like.dtype is torch.float32)
+    for index, is_of_kind in forms.by_kind:
+        fits &= ~is_of_kind | (forms.kinds[index][1] == like.device)
+    kinds, others = KERNELS.split(matrices, forms.is_present, fits)
+    for source, indices in kinds:
+        sources = Column(matrices.addresses + starts * forms.itemsizes, forms.row_bytes)
+        table = fill_table([column_of(out, firsts), sources], counts, rows, strides)
+        KERNELS.run_table("sample", source, table[indices])
+    for index in others:
+        values = matrices.tensors[index].view(rows, -1)[:, starts[index] :: strides[index]]
+        out[:, firsts[index] : firsts[index] + counts[index]] = values[:, : counts[index]]
+    return out
+
+
 def copy_either(first: TensorList, second: TensorList, keeps_first: Tensor) -> None:
     """Make two lists on a GPU equal. A boolean on that GPU, which the host does not read, says which one stays."""
     fits, rows, lengths = elementwise(first.forms, second.forms)
@@ -154,10 +197,12 @@ def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Te
     small = torch.arange(3 * 1500, dtype=torch.float32, device="cpu").view(3, -1) % 11
     whole_numbers = [TensorList([tensor]) for tensor in small.to(device, dtype)]
     product = inner_product(*whole_numbers)
+    coordinates = Coordinates(np.array([2]), np.array([7]), np.array([100]))
+    samples = sample(whole_numbers[0], coordinates, 1, like=product)
     for keeps_first, tensors in zip((True, False), whole_numbers, strict=False):
         copy_either(tensors, lists[1], torch.full((), keeps_first, device=device))
     copies = [tensors.tensors[0] for tensors in whole_numbers]
-    return [parameter, copy, momentum, lerp(momentum, roots, 0.25), product, *copies]
+    return [parameter, copy, momentum, lerp(momentum, roots, 0.25), product, samples, *copies]
 
 
 KERNELS = Kernels("hvd_gossip.mixing.kernels._updates", "hvd_gossip.mixing.kernels.gpu_updates", example)

@@ -26,6 +26,7 @@ from hvd_gossip.mean_gradients.votes import Call, Occasion
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.mixing.kernels.updates import Coordinates
 from hvd_gossip.torch.engine.base import Engine
 from hvd_gossip.torch.engine.gradient_probe import Clip, GradientProbe
 from hvd_gossip.torch.engine.loaded_state import without_own_state
@@ -58,8 +59,8 @@ class ShardedMeasurements(Measurements):
         self._rank = sharding.mesh.get_local_rank()
         self._ranks = sharding.mesh.size()
 
-    def _plan_sample(self, trained: Trained, coordinates: Sequence[slice], like: Tensor) -> Take:
-        indices = [np.arange(where.start, where.stop, where.step) for where in coordinates]
+    def _plan_sample(self, trained: Trained, coordinates: Coordinates, like: Tensor) -> Take:
+        indices = [start + stride * np.arange(count) for start, stride, count in zip(*coordinates, strict=True)]
         owners = np.arange(len(indices)).repeat(list(map(len, indices)))
         inner, size, first, own_size = np.array(list(map(self._find_part, trained.parameters.tensors)))[owners].T
         slices, within = np.divmod(np.concatenate(indices), inner)

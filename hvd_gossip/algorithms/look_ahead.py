@@ -10,7 +10,7 @@ import copy
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
-from operator import attrgetter
+from operator import attrgetter, is_
 from typing import Any
 
 import torch
@@ -101,12 +101,20 @@ def look_ahead(optimizer: Optimizer, factor: Tensor | float = 1.0, max_value: fl
     for chunk in chunks_of(optimizer):
         # PyTorch lets a group list a parameter twice.
         parameters = list({id(parameter): parameter for _, members in chunk for parameter in members}.values())
-        aliases = {id(parameter): with_attributes_of(parameter, parameter.detach()) for parameter in parameters}
-        for alias, gradient in zip(aliases.values(), clipped_gradients(parameters, factor, max_value), strict=True):
-            alias.grad = gradient
         states = copy_states([optimizer.state.get(parameter, {}) for parameter in parameters])
-        groups = [{**copy_options(group), "params": [aliases[id(p)] for p in members]} for group, members in chunk]
-        step_without_hooks(create_stand_in(optimizer, groups, dict(zip(aliases.values(), states, strict=True))))
+        groups = [{**copy_options(group), "params": members} for group, members in chunk]
+        stand_in = create_stand_in(optimizer, groups, dict(zip(parameters, states, strict=True)))
+        gradients: list[Any] = [parameter.grad for parameter in parameters]
+        try:
+            set_gradients(parameters, clipped_gradients(gradients, factor, max_value))
+            step_without_hooks(stand_in)
+        finally:
+            set_gradients(parameters, gradients)
+
+
+def set_gradients(parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> None:
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.grad = gradient
 
 
 def clones(tensors: Sequence[Any]) -> Sequence[Tensor]:
@@ -116,8 +124,7 @@ def clones(tensors: Sequence[Any]) -> Sequence[Tensor]:
     return [tensor.clone() for tensor in tensors]
 
 
-def clipped_gradients(parameters: Sequence[Tensor], factor: Tensor | float, max_value: float | None) -> list[Tensor]:
-    gradients: list[Any] = [parameter.grad for parameter in parameters]
+def clipped_gradients(gradients: list[Tensor], factor: Tensor | float, max_value: float | None) -> list[Tensor]:
     if not gradients:
         return gradients
     if isinstance(factor, Tensor) or factor != 1:
@@ -196,21 +203,21 @@ class CommonStep:
     def take(self, optimizer: Optimizer, copies: Mapping[int, Tensor]) -> None:
         """Update the optimizer's state and the copies of its parameters, which are given by id and hold the mean."""
         groups = []
-        state: dict[Tensor, Any] = {}
+        pairs: list[tuple[Tensor, Tensor]] = []
         for parameters, options in self._groups:
-            stepping = [p for p in parameters if id(p) in copies and copies[id(p)].grad is not None]
-            state |= {copies[id(parameter)]: optimizer.state[parameter] for parameter in stepping}
-            groups.append({**options, "params": [copies[id(parameter)] for parameter in stepping]})
+            stepping = [(p, copies[id(p)]) for p in parameters if id(p) in copies and copies[id(p)].grad is not None]
+            groups.append({**options, "params": [common for _, common in stepping]})
+            pairs += stepping
+        state = {common: optimizer.state[parameter] for parameter, common in pairs}
         stand_in = create_stand_in(optimizer, groups, state)
         attributes = dict(vars(stand_in))
         step_without_hooks(stand_in)
         # Some optimizers count their steps in the groups or in attributes, or replace a parameter's state.
         vars(optimizer).update(changed_entries(attributes, vars(stand_in)))
-        for group, (parameters, options), used in zip(optimizer.param_groups, self._groups, groups, strict=False):
+        for group, (_, options), used in zip(optimizer.param_groups, self._groups, groups, strict=False):
             group.update(changed_entries({**options, "params": used["params"]}, used))
-            for parameter in parameters:
-                if id(parameter) in copies and copies[id(parameter)] in stand_in.state:
-                    optimizer.state[parameter] = stand_in.state[copies[id(parameter)]]
+        if not all(map(is_, stand_in.state.values(), state.values())):
+            optimizer.state.update({parameter: stand_in.state[common] for parameter, common in pairs})
 
 
 def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,13 +2,14 @@
 
 import math
 
+import numpy as np
 import pytest
 import torch
 from kernel_choice import use_kernels
 
 from hvd_gossip.algorithms.look_ahead import inner_product, look_ahead
 from hvd_gossip.mixing.kernels import updates
-from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.mixing.kernels.tensor_lists import TensorList, real
 
 
 @pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
@@ -61,3 +62,33 @@ def test_a_boolean_in_memory_chooses_the_model_that_stays(kernels, dtype, keeps_
     updates.copy_either(TensorList(first), TensorList(second), torch.tensor(keeps_first))
     expected = model_of(0 if keeps_first else 1, dtype)
     assert all(map(torch.equal, first + second, expected + expected))
+
+
+@pytest.mark.parametrize("rows", [1, 3])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64], ids=str)
+@pytest.mark.parametrize("kernels", ["c", "triton", "operators"])
+def test_a_sample_has_the_chosen_values_of_each_replica(kernels, dtype, rows, monkeypatch):
+    use_kernels(kernels, updates.KERNELS, monkeypatch)
+    generator = torch.Generator().manual_seed(0)
+    stack = torch.randn(rows, 9000, dtype=dtype, generator=generator)
+    transposed = torch.randn(rows, 5, 7, dtype=dtype, generator=generator).mT
+    tensors = [stack[:, 100:8100].view(rows, 80, 100), None, transposed, stack[:, :1].real.double()]
+    coordinates = updates.Coordinates(np.array([5, 0, 1, 0]), np.array([7, 1, 3, 1]), np.array([1100, 4, 12, 1]))
+    expected = []
+    for tensor, start, stride, count in zip(tensors, *coordinates, strict=True):
+        values = torch.zeros(rows, count) if tensor is None else real(tensor).reshape(rows, -1)
+        expected.append(values[:, start::stride][:, :count].float())
+    assert torch.equal(updates.sample(TensorList(tensors), coordinates, rows, torch.empty(0)), torch.cat(expected, 1))
+
+
+def test_an_optimizer_that_fails_ahead_leaves_the_gradients_as_they_were():
+    class Failing(torch.optim.SGD):
+        def step(self, closure=None):
+            raise FloatingPointError
+
+    parameter = torch.nn.Parameter(torch.ones(2))
+    gradient = parameter.grad = torch.ones(2)
+    with pytest.raises(FloatingPointError):
+        look_ahead(Failing([parameter]), 0.5)
+    assert parameter.grad is gradient
+    assert gradient.tolist() == [1, 1]

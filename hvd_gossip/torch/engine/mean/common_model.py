@@ -64,6 +64,7 @@ class CommonModel:
         self._parameters = runner.parameters
         self._loop = loop
         self.tensors: list[Tensor] = []
+        self._kinds: list[Any] = []
         self._outlines: dict[str, Outline] = {}
         self.is_ahead = False
         self.has_written = False
@@ -102,6 +103,7 @@ class CommonModel:
             with torch.inference_mode(False):
                 wholes = self._parameters.wholes
                 self.tensors = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
+            self._kinds = list(map(kind_of, wholes))
         torch._foreach_copy_(list(local_tensors(self.tensors)), list(values))
         self.is_ahead = True
 
@@ -127,19 +129,24 @@ class CommonModel:
     def _list_both(self) -> tuple[TensorList, TensorList]:
         return self._list("parameters", self._parameters.wholes), self._list("copies", self.tensors)
 
-    def update(self, step: CommonStep) -> None:
-        """Step with the gradients of the copies, unless that would land on top of an edit of the script."""
+    def update(self, step: CommonStep, returns_to_script: bool) -> None:
+        """Step with the gradients of the copies, unless that would land on top of an edit of the script.
+
+        Args:
+            step: The step to take.
+            returns_to_script: Whether the script runs, and may edit the optimizer's state, before `go_back`.
+        """
         if self._find_state_edit():
             return
         optimizer = self._runner.user_optimizer
         copies = dict(zip(map(id, self._parameters.wholes), self.tensors, strict=True))
         with profile_range("update"), torch.inference_mode(False), torch.no_grad():
             timer.compute(step.take, optimizer, copies)
-        self._state = StateStamps(optimizer)
+        self._state = StateStamps(optimizer) if returns_to_script else None
 
     def _find_state_edit(self) -> bool:
         """Return whether the script has just edited the optimizer's state, or has given a parameter another shape."""
-        is_reshaped = self.is_ahead and list(map(kind_of, self.tensors)) != list(map(kind_of, self._parameters.wholes))
+        is_reshaped = self.is_ahead and list(map(kind_of, self._parameters.wholes)) != self._kinds
         if not (is_reshaped or (self._state and self._state.have_changed(self._runner.user_optimizer))):
             return False
         self._loop.note(Cause.PARAMETERS if is_reshaped else Cause.STATE)

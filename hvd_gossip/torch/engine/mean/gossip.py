@@ -262,7 +262,7 @@ class GossipEngine(MeanEngine):
         return bool(updates)
 
     def _exchange(self) -> bool:
-        self.finish_late_step()
+        self.finish_late_step(returns_to_script=False)
         pending = self._start_report()
         delays = self._delays
         if self._excess:
@@ -375,7 +375,7 @@ class GossipEngine(MeanEngine):
             self.finish_late_step()
 
     @torch.no_grad()
-    def finish_late_step(self) -> None:
+    def finish_late_step(self, returns_to_script: bool = True) -> None:
         late = self._late
         self._late = None
         if late is None or self._world.is_freed:
@@ -387,7 +387,7 @@ class GossipEngine(MeanEngine):
         timer.compute(self._loop.clip_mean, late.clipping, self._common.tensors)
         if report.any_is_finite:
             late.update.replace_options(self._leader.unpack(report.options))
-            self._common.update(late.update)
+            self._common.update(late.update, returns_to_script)
         for copy in self._common.tensors:
             copy.grad = None
         self._excess = excess_of(report, late.run)

@@ -349,9 +349,9 @@ class Destination:
                 gradients[place] = self._new[index]
             else:
                 self._receivers[index].grad = None
-        # A write through `data` leaves a gradient's history and version as they are.
+        # A write through `data` leaves the history of a gradient usable.
         pairs = zip(indices, gradients, strict=True)
-        self._targets = {index: gradient.data for index, gradient in pairs if gradient is not None}
+        self._targets = {index: g.data if g.requires_grad else g for index, g in pairs if g is not None}
 
     def _may_replace(self, index: int) -> bool:
         receiver = self._receivers[index]

@@ -67,7 +67,7 @@ class Stamps:
     def cover(self, parameters: Sequence[Tensor]) -> bool:
         """Return whether these parameters have stamped gradients, in a time that depends only on their number."""
         self._ids = self._ids or set(map(id, self._gradients))
-        return all(id(parameter.grad) in self._ids for parameter in parameters)
+        return self._ids.issuperset([id(parameter.grad) for parameter in parameters])
 
     @contextmanager
     def ignoring_writes(self) -> Iterator[None]:

@@ -147,10 +147,11 @@ class BackwardPasses:
             passes = reference()
             if passes is None:
                 return
-            with nullcontext() if is_dynamo_compiling() else passes._lock:
+            is_compiled = is_dynamo_compiling()
+            with nullcontext() if is_compiled else passes._lock:
                 is_extra = key in passes._counts and passes._counts[key] >= passes.allowed and not passes.is_local
                 # A pass that raises an exception never ends, so only its id tells that another pass has begun.
-                is_new = is_dynamo_compiling() or not passes._in_this_pass or backward_id() > passes._backward_id
+                is_new = is_compiled or not passes._in_this_pass or backward_id() > passes._backward_id
                 if is_new and not passes._begin_pass(key, parameter, is_extra):
                     return
                 if is_extra and not passes.ends_with_mean:

@@ -12,6 +12,8 @@ from mpi_scripts.studies.results import Records, Row, number
 Pairs = dict[int, tuple[list[Row], list[Row]]]
 """The rows of a method and of allreduce, by the number of replicas."""
 SCALES = (24, 96, 336, 1008)
+IMPLEMENTATIONS = {kinds_page.FOUR_BITS: "4-bit mean", kinds_page.GOSSIP: "gossip"}
+"""The names of the stored runs of each algorithm."""
 
 
 def read(folder: Path, implementation: str) -> Pairs:
@@ -33,8 +35,8 @@ def sent(rows: list[Row]) -> float:
 def scale_table(folder: Path) -> Table:
     """Return the differences in points, with a row for each method and a column for each scale."""
     table = [["replicas", *(f"{n:,}" for n in SCALES), "bytes"]]
-    for method in kinds_page.METHODS.values():
-        pairs = read(folder, method)
+    for algorithm, method in kinds_page.METHODS.items():
+        pairs = read(folder, IMPLEMENTATIONS[algorithm])
         found = paired({n: (accuracies(ours), accuracies(theirs)) for n, (ours, theirs) in pairs.items()})
         traffic = span_text([sent(ours) / sent(theirs) for ours, theirs in pairs.values()])
         table.append([method, *(difference_text(found[n]) for n in SCALES), traffic])

@@ -31,7 +31,7 @@ from mpi_scripts.studies.kinds.runs import (
 from mpi_scripts.studies.pages.layout import Table, margin_text, signed
 from mpi_scripts.studies.results import Results
 
-METHODS = {FOUR_BITS: "4-bit mean", GOSSIP: "gossip"}
+METHODS = {FOUR_BITS: "4-bit mean", GOSSIP: "gossip, late steps"}
 """The name of each algorithm in the tables."""
 GRAPHS = {"ada": "Ada, dense start", "exponential": "exponential", "random_ring": "random ring", "ring": "ring"}
 GRAPH_ALGORITHMS = ("gossip", "dpsgd")

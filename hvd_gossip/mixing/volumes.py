@@ -106,7 +106,8 @@ def inter_node_degrees(topology: Topology, nodes: Nodes) -> np.ndarray:
         return topology.degrees()[1].astype(np.int64)
     receivers, senders, _ = topology.coordinates()
     node = np.asarray(nodes)
-    return np.bincount(senders[node[senders] != node[receivers]], minlength=topology.n)
+    is_remote: np.ndarray = node[senders] != node[receivers]
+    return np.bincount(senders[is_remote], minlength=topology.n)
 
 
 def inter_node_members(cliques: Cliques, nodes: Nodes) -> np.ndarray:

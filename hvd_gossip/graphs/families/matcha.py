@@ -97,7 +97,8 @@ def matcha(n: int, base: str = "ring", budget: float = 0.5, seed: int = 0) -> Fu
 
         def neighbors(ranks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             sources = used_partners[:, ranks].T
-            return sources, np.where(sources == ranks[:, None], 0.0, step_size)
+            is_own: np.ndarray = sources == ranks[:, None]
+            return sources, np.where(is_own, 0.0, step_size)
 
         return LocalTopology(f"{name} round {round}", n, ("matcha", base, seed, is_used.tobytes()), neighbors)
 

@@ -254,7 +254,9 @@ class EdgeList(MetropolisTopology):
         self._degrees = np.bincount(self._heads, minlength=n) + np.bincount(self._tails, minlength=n)
 
     def _sources(self, rank: int) -> np.ndarray:
-        return np.sort(np.concatenate([self._tails[self._heads == rank], self._heads[self._tails == rank]]))
+        tails = self._tails[self._heads == rank]
+        heads = self._heads[self._tails == rank]
+        return np.sort(np.concatenate([tails, heads]))
 
     def _edges(self) -> tuple[np.ndarray, np.ndarray]:
         return self._heads, self._tails

@@ -22,6 +22,7 @@ def test_ranks_continue_with_the_k_of_a_simulation(cli, train, tmp_path):
     assert neighbors(tmp_path / "second") == [2, 4, 3]
 
 
+@pytest.mark.exhaustive
 def test_decisions_reach_the_ranks_that_survive(python, tmp_path):
     train = ["--with-ft", "ulfm", *python, shutil.which("hvd-gossip"), "train"]
     failure = ["--on_failure", "continue", "--failures", "4@1"]

@@ -31,9 +31,11 @@ def slow(*values):
         slow("mpirun -n 2", "step_overhead.py --seconds 1", "gossip, late in 4 bits"),
     ],
 )
-def test_benchmark_prints_a_measurement(launcher, command, row, tmp_path, monkeypatch):
+def test_benchmark_prints_a_measurement(python, launcher, command, row, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     script, *options = shlex.split(command)
-    job = finish(start(0, *shlex.split(launcher), sys.executable, FOLDER / script, *options))
+    # Only this benchmark measures a process from its start.
+    interpreter = [sys.executable] if script == "speech_memory.py" else python
+    job = finish(start(0, *shlex.split(launcher), *interpreter, FOLDER / script, *options))
     assert job.status == 0, job.text
     assert re.search(rf"^{re.escape(row)}.*\d", job.out, re.MULTILINE), job.text

@@ -45,10 +45,10 @@ def test_nor_do_the_ranks_of_launch(python, options, arguments):
 
 
 @open_mpi
-def test_a_user_can_still_ask_for_tcp():
+def test_a_user_can_still_ask_for_tcp(run):
     if reason := nodes.why_not():
         pytest.skip(reason)
     with nodes.loopback_network():
-        job = finish(start(2, "python", SCRIPT, OMPI_MCA_btl="self,sm,tcp", NCCL_SOCKET_IFNAME="eth0")).check()
+        job = run(2, SCRIPT, OMPI_MCA_btl="self,sm,tcp", NCCL_SOCKET_IFNAME="eth0").check()
     assert "nccl: eth0" in job.out
     assert "exposed: 0" not in job.out

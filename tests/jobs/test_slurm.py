@@ -328,6 +328,7 @@ def test_a_canceled_job_does_not_come_back(cluster, submit, finish, gossip_train
     assert "stopped by a signal" in job.out and "the job will resume" not in job.out
 
 
+@pytest.mark.exhaustive
 def test_a_job_starts_again_without_a_node_that_has_died(nodes, submit, finish, gossip_train, tmp_path):
     (cluster, machines), run, script = nodes, tmp_path / "run", tmp_path / "job.sh"
     text = (ROOT / LAUNCHERS / "slurm_srun.sh").read_text()

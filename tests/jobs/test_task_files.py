@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import time
 
@@ -95,12 +96,13 @@ def pictures(tmp_path):
     return ["train", "--task", tmp_path / "pictures.py", "--data.workers", 1, "--run", tmp_path / "run"]
 
 
-def test_workers_do_without_room_in_shared_memory(pictures, tmp_path):
+def test_workers_do_without_room_in_shared_memory(python, pictures, tmp_path):
     """A test batch has 69 MB, and Docker's /dev/shm 64."""
     small = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=64m tmpfs /dev/shm && exec "$@"', "sh"]
     if finish(start(0, *small, "true")).status:
         pytest.skip("this system does not let a user mount a file system in a namespace")
-    job = finish(start(0, *small, "mpirun", "--allow-run-as-root", "-n", 2, "hvd-gossip", *pictures)).check()
+    command = ["mpirun", "--allow-run-as-root", "-n", 2, *python, shutil.which("hvd-gossip"), *pictures]
+    job = finish(start(0, *small, *command)).check()
     assert "go through a pipe" in job.err and records(tmp_path / "run")[0]["accuracy"] == 1
 
 

@@ -51,6 +51,7 @@ def test_decisions_reach_the_replicas_that_survive(tmp_path):
     assert neighbors(records)[1:] == [4, 8, 10]
 
 
+@pytest.mark.exhaustive
 def test_replicas_are_replaced_in_a_run_that_began_with_another_k(tmp_path):
     simulate(tmp_path / "first", 36, 1)
     options = f"--init_from {tmp_path / 'first'} --keep_epochs true --on_failure replace --failures 3@10"

@@ -77,26 +77,28 @@ def main() -> None:
     ranks = world.current()
     if ranks.size == 1 or not methods.start_gloo(ranks):
         raise SystemExit("This benchmark needs several ranks and Gloo.")
-    common = {"plain": methods.alone, "DDP": methods.data_parallel}
-    rounds = [common | METHODS]
+    rounds = [{"DDP": methods.data_parallel} | METHODS]
     if horovod.installed():
         # Horovod's thread polls all the time, and would slow the other methods down.
         rounds.append({"Horovod": partial(methods.horovod, ranks)})
     model = (options.tensors, options.optimizer)
-    seconds = {}
+    plain = []
+    added = {}
     for chosen in rounds:
-        steps = [Candidate(name, build_step(name, method, *model)) for name, method in chosen.items()]
-        budget = options.seconds * len(steps) / sum(map(len, rounds))
-        seconds |= {timing.name: timing.median for timing in measure(ranks, steps, budget, 0.15)}
+        # The machine's speed may change between the rounds, so each has a plain step of its own.
+        compared = {"plain": methods.alone} | chosen
+        steps = [Candidate(name, build_step(name, method, *model)) for name, method in compared.items()]
+        budget = options.seconds * len(steps) / (len(rounds) + sum(map(len, rounds)))
+        seconds = {timing.name: timing.median for timing in measure(ranks, steps, budget, 0.15)}
         del steps
+        plain.append(seconds.pop("plain"))
+        added |= {name: total - plain[-1] for name, total in seconds.items()}
     if ranks.rank:
         return
-    plain = seconds.pop("plain")
-    print(f"{options.tensors} tensors, {options.optimizer}: a plain step takes {1e3 * plain:.1f} ms")
+    print(f"{options.tensors} tensors, {options.optimizer}: a plain step takes {1e3 * plain[0]:.1f} ms")
     print(f"{'method':22} {'ms added':>9} {'of DDP':>7}")
-    for name, total in seconds.items():
-        ratio = (total - plain) / (seconds["DDP"] - plain)
-        print(f"{name:22} {1e3 * (total - plain):9.1f} {ratio:7.2f}")
+    for name, extra in added.items():
+        print(f"{name:22} {1e3 * extra:9.1f} {extra / added['DDP']:7.2f}")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ A launcher is started by its command. Simulations begin with everything imported
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import multiprocessing
 import os
@@ -144,13 +143,7 @@ def simulate(arguments: Sequence[str], log_path: Path, jobs: int) -> None:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(file.fileno(), stream.fileno())
     device.share_cores(jobs)
-    # The exit functions that were inherited belong to the fork server.
-    atexit._clear()
     sys.argv = ["hvd-gossip", *arguments]
     # Only what it imports was wanted in advance; runpy would warn that it is there.
     sys.modules.pop("hvd_gossip.__main__", None)
-    try:
-        runpy.run_module("hvd_gossip", run_name="__main__")
-    finally:
-        # A forked process may end without these. Trackers finish their runs there.
-        atexit._run_exitfuncs()
+    runpy.run_module("hvd_gossip", run_name="__main__")

@@ -224,8 +224,10 @@ def report(arguments: Any) -> None:
     data = groups.gather(found, missing + notes, *choices, failed) if has_answer or is_asked else None
     if data:
         terminal.print_answer(data)
+    # Scores on validation samples cannot be compared with those on the test set.
+    shown = [run for run in found if not groups.is_tuning(run)] or found
     if not data or all(len(group.runs) == 1 for group in data.groups):
-        print_table(compare.table(found))
+        print_table(compare.table(shown))
     for text in data.missing if data else groups.merged(missing + notes + runs.data_differences(found), found):
         print(printable(f"hvd-gossip: {text}"), file=sys.stderr)
     if data and arguments.out:
@@ -234,7 +236,7 @@ def report(arguments: Any) -> None:
         print(printable(f"report: {path}"))
     if arguments.plot:
         with status("drawing the curves"):
-            path = compare.draw(found, Path(arguments.plot))
+            path = compare.draw(shown, Path(arguments.plot))
         print(printable(f"curves: {path}"))
 
 

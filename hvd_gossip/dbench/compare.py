@@ -37,7 +37,7 @@ __all__ = [
 
 Panel = tuple[str, Callable[[Run], np.ndarray], bool]
 PANELS: tuple[Panel, ...] = (
-    ("test {} of the averaged model\nband: worst to best replica", Run.metric_values, False),
+    ("{} of the averaged model\nband: worst to best replica", Run.metric_values, False),
     ("training loss\nmean of the replicas", lambda run: run.values("train_loss"), True),
     ("consensus distance\nof the replicas", lambda run: positive(run.values("consensus_distance")), True),
 )
@@ -153,6 +153,7 @@ def draw_panels(axes: Any, runs: list[Run], names: list[str], x: str) -> None:
     """Draw all panels against an entry of the records, "epoch" or "modelled_seconds"."""
     metrics = {run.metric_title for run in runs}
     metric = metrics.pop() if len(metrics) == 1 else "metric"
+    samples = "validation" if all(run.is_validated for run in runs) else "test"
     for axis, (title, value, logarithmic) in zip(axes, PANELS, strict=True):
         for index, (run, name) in enumerate(zip(runs, names, strict=True)):
             places, values = run.values(x), value(run)
@@ -165,7 +166,7 @@ def draw_panels(axes: Any, runs: list[Run], names: list[str], x: str) -> None:
             leave_out_explosions(axis)
         if x != "epoch" and spans_decades(run.values(x)[-1] for run in runs):
             axis.set_xscale("log")
-        axis.set_title(title.format(metric))
+        axis.set_title(title.format(f"{samples} {metric}"))
         label_axis(axis, "", x.replace("modelled_seconds", "modeled time (s)"))
 
 

@@ -247,7 +247,8 @@ def test_an_experiment_of_simulations_is_run_interrupted_and_compared(cli, exper
     assert again.status == 0 and again.out.count("done in") == 1
     # The last line is the command of the report.
     table = cli(0, "report", shlex.split(again.out.splitlines()[-1].removeprefix("report: hvd-gossip report "))[0])
-    assert table.status == 0 and table.out.count("ada:k0=4") == 3
+    assert table.status == 0 and table.out.count("ada:k0=4") == 1
+    assert "on validation samples" not in table.out
 
 
 @pytest.mark.exhaustive
@@ -278,3 +279,21 @@ def test_an_extension_works_on_ranks_and_in_the_simulations_of_an_experiment(cli
         cli(0, "dbench", tmp_path / "file.yaml").check()
         losses.append(records(tmp_path / folder / "own-n2-s1")[0]["train_loss"])
     assert losses[0] == pytest.approx(losses[1], rel=1e-4)
+
+
+def test_simulations_with_workers_end_as_programs_do_and_only_final_runs_are_drawn(cli, tmp_path):
+    # Trackers such as W&B write their records in an exit function.
+    (extension := tmp_path / "tracker.py").write_text("import atexit\natexit.register(print, 'tracker has finished')\n")
+    values = {"folder": str(tmp_path / "runs"), "extension": str(extension), "scales": [2], "seeds": [1]}
+    values |= {"implementations": {"ring": {"graph": "ring"}}, "launch": "hvd-gossip simulate -n {n} {options}"}
+    values |= {"learning_rates": [0.01, 0.02], "options": {"task": SMALL[1], "epochs": 1, "data.workers": 1}}
+    (tmp_path / "file.yaml").write_text(yaml.safe_dump(values))
+    assert "leaked" not in cli(0, "dbench", tmp_path / "file.yaml").check().err
+    assert ["tracker has finished" in path.read_text() for path in (tmp_path / "runs").glob("*.log")] == [True] * 3
+    cli(0, "report", tmp_path / "runs", "--plot", tmp_path / "curves.svg").check()
+    curves = (tmp_path / "curves.svg").read_text()
+    assert "ring: gossip" in curves
+    assert "on validation samples" not in curves
+    tuning = next((tmp_path / "runs").glob("*-tuning"))
+    assert "on validation samples" in cli(0, "report", tuning, "--plot", tmp_path / "tuning.svg").check().out
+    assert "validation accuracy" in (tmp_path / "tuning.svg").read_text()

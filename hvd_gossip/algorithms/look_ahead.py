@@ -105,11 +105,16 @@ def look_ahead(optimizer: Optimizer, factor: Tensor | float = 1.0, max_value: fl
         groups = [{**copy_options(group), "params": members} for group, members in chunk]
         stand_in = create_stand_in(optimizer, groups, dict(zip(parameters, states, strict=True)))
         gradients: list[Any] = [parameter.grad for parameter in parameters]
+        memories = [parameter.data for parameter in parameters] if has_custom_step(optimizer) else []
         try:
             set_gradients(parameters, clipped_gradients(gradients, factor, max_value))
             step_without_hooks(stand_in)
         finally:
             set_gradients(parameters, gradients)
+        # Some optimizers assign to `data`, but the simulator's parameters have to stay in their stack.
+        for parameter, memory in zip(parameters, memories, strict=False):
+            if parameter.data_ptr() != memory.data_ptr():
+                parameter.data = memory.copy_(parameter)
 
 
 def set_gradients(parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> None:

@@ -364,3 +364,37 @@ def test_all_ranks_follow_a_state_that_one_has_loaded(here, default):
     train(twin, resumed, range(1))
     assert method_of(resumed) == method_of(optimizer)
     assert_equal_replicas(twin)
+
+
+class DataSGD(optim.Optimizer):
+    normalizes_gradients = False
+
+    def __init__(self, parameters, assigns):
+        super().__init__(parameters, {"lr": 0.05, "assigns": assigns})
+
+    def step(self, closure=None):
+        (group,) = self.param_groups
+        for parameter in group["params"]:
+            if group["assigns"]:
+                parameter.data = parameter.data - group["lr"] * parameter.grad
+            else:
+                parameter.data.sub_(group["lr"] * parameter.grad)
+
+
+@pytest.mark.ranks(2, reason="a single rank takes no late steps")
+def test_an_optimizer_that_assigns_to_data_looks_ahead_as_one_that_writes_in_place(here):
+    options = {"algorithm": "gossip:delay=true,tolerance=1e9", "compression": "int4"}
+    results = []
+    for assigns in (False, True):
+        model = network(dtype=torch.float32)
+        sim = Simulator(copy.deepcopy(model), 2, partial(DataSGD, assigns=assigns), loss=loss_of, **options)
+        optimizer = hvd.DistributedOptimizer(DataSGD(model.parameters(), assigns), **options)
+        for step in range(80):
+            inputs = torch.stack([batch(step, rank).float() for rank in range(2)])
+            sim.step((inputs,))
+            optimizer.zero_grad()
+            loss_of(model, inputs[here.rank]).backward()
+            optimizer.step()
+        assert optimizer.gossip.feedback.late_steps == sim.feedback.late_steps > 10
+        results.append([parameters_to_vector(model.parameters()), *sim.stack.buffers])
+    torch.testing.assert_close(*results, rtol=0, atol=0)

@@ -342,6 +342,8 @@ class Destination:
         viewed = {part.member for key in self._lenders for part in lenders[key].parts if part.is_whole}
         indices = [index for index in range(len(is_dense)) if index not in viewed]
         gradients = [self._receivers[index].grad if is_dense[index] else None for index in indices]
+        # An inference tensor has no version counter, and is replaced like a missing gradient.
+        gradients = [None if gradient is None or gradient.is_inference() else gradient for gradient in gradients]
         for place in buckets.find_unplanned(indices, gradients):
             index = indices[place]
             if is_dense[index] or is_sparse[index]:
@@ -383,7 +385,7 @@ class Destination:
             gradient = parameter.grad
             if not self._is_dense[index]:
                 parameter.grad = mean.to_sparse(1)
-            elif gradient is not None and is_packed(gradient):
+            elif gradient is not None and is_packed(gradient) and not gradient.is_inference():
                 # Scripts and CUDA graphs may hold this tensor.
                 gradient.data.copy_(mean)
             elif parameter.stride() == mean.stride():

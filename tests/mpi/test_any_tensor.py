@@ -136,3 +136,17 @@ def test_buffers_and_optimizer_states_stay_resizable(here, algorithm):
     hvd.elastic.TorchState(model, optimizer).sync()
     states = [value for state in optimizer.state.values() for value in state.values()]
     assert all(tensor.untyped_storage().resizable() for tensor in (*model.buffers(), *states))
+
+
+@pytest.mark.parametrize("algorithm", ["mean", "gossip:delay=true"])
+@pytest.mark.parametrize("synchronizes", [False, True])
+def test_a_gradient_may_be_computed_in_inference_mode(here, algorithm, synchronizes):
+    parameter = torch.nn.Parameter(torch.zeros(3))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([parameter], lr=1.0), algorithm=algorithm)
+    for _ in range(3):
+        optimizer.zero_grad()
+        parameter.grad = inference(torch.full((3,), 1.0 + here.rank))
+        if synchronizes:
+            optimizer.synchronize()
+        optimizer.step()
+    assert parameter.tolist() == pytest.approx([-3 * (here.size + 1) / 2] * 3)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter, is_
 from typing import Any
@@ -230,7 +230,12 @@ def changed_entries(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict
 
 
 @torch.no_grad()
-def inner_product(gradients: Sequence[Tensor | None], ahead: TensorList, common: TensorList) -> Tensor:
+def inner_product(
+    gradients: Sequence[Tensor | None],
+    ahead: TensorList,
+    common: TensorList,
+    list_gradients: Callable[[list[Any]], TensorList] = TensorList,
+) -> Tensor:
     """Return `<g, y - x>`, summed over the local replicas or shards, without waiting for a GPU."""
     dense = [g if g is None or g.layout is torch.strided else g.to_dense() for g in local_tensors(gradients)]
-    return updates.inner_product(TensorList(dense), ahead, common)
+    return updates.inner_product(list_gradients(dense), ahead, common)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -11,10 +12,11 @@ from torch import Tensor, nn
 
 from hvd_gossip.compression.four_bits import plan_fingerprint
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.tensors import has_no_gaps
+from hvd_gossip.utils.tensors import FormCache, is_packed
 
 __all__ = [
     "Fingerprints",
+    "Plan",
     "RepeatedFingerprints",
     "checksums",
     "compare_fingerprints",
@@ -60,67 +62,76 @@ def plain_copy(tensor: Tensor) -> Tensor:
     return copy if copy.itemsize > 1 else copy.view(torch.uint8).short()
 
 
+def readable_copy(tensor: Tensor) -> Tensor:
+    """Return a tensor whose memory holds just the given values. A packed tensor keeps its strides."""
+    if is_packed(tensor):
+        return tensor.detach().resolve_conj().resolve_neg()
+    return plain_copy(tensor.detach().to_dense())
+
+
 class Plan:
-    """The kernel calls that take the fingerprints of some tensors, one for each device and dtype.
+    """The kernel calls that take the fingerprints of tensors of some forms, one for each device and dtype.
 
     Attributes:
-        is_reusable: Whether it holds for as long as the tensors keep their addresses, strides and sizes.
+        copied: The indices of the tensors whose memory does not hold just their values.
     """
 
     def __init__(self, tensors: Sequence[Tensor | None]) -> None:
-        self._length = len(tensors)
-        self._copies: list[Tensor] = []
-        kinds = defaultdict[tuple[int, torch.dtype], list[tuple[int, Tensor, int]]](list)
+        self.copied: list[int] = []
+        self._batches = defaultdict[tuple[int, torch.dtype], tuple[list[int], list[int]]](lambda: ([], []))
         for index, tensor in enumerate(tensors):
             if tensor is None:
                 continue
-            seed = 0
-            if tensor.layout is not torch.strided or tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
-                tensor, seed = self._make_readable(tensor)
+            is_contiguous = tensor.layout is torch.strided and tensor.is_contiguous()
+            is_permuted = not is_contiguous and is_packed(tensor)
+            if not (is_contiguous or is_permuted) or tensor.is_conj() or tensor.is_neg():
+                self.copied.append(index)
             # The number of a device is much faster to compare than the device.
-            kinds[tensor.get_device(), tensor.dtype].append((index, tensor, seed))
-        self._calls = []
-        for members in kinds.values():
-            indices, values, seeds = zip(*members, strict=True)
-            self._calls.append((list(indices), plan_fingerprint(values, seeds)))
-        # A complex tensor can be conjugated without a change of its memory.
-        self.is_reusable = not self._copies and not any(dtype.is_complex for _, dtype in kinds)
+            indices, seeds = self._batches[tensor.get_device(), tensor.dtype]
+            indices.append(index)
+            # A transposed matrix has the same memory, so the strides have to count too.
+            seeds.append(1 + hash(tensor.stride()) % 2**32 if is_permuted else 0)
 
-    def _make_readable(self, given: Tensor) -> tuple[Tensor, int]:
-        """Return a tensor whose memory holds just the given values, and the seed of its fingerprint."""
-        tensor = given if given.layout is torch.strided else given.detach().to_dense()
-        if tensor.is_conj() or tensor.is_neg():
-            tensor = tensor.detach().resolve_conj().resolve_neg()
-        if not (tensor.is_contiguous() or has_no_gaps(tensor.shape, tensor.stride())):
-            tensor = plain_copy(tensor)
-        if tensor is not given:
-            self._copies.append(tensor)
-        # A transposed matrix has the same memory, so the strides have to count too.
-        return tensor, 0 if tensor.is_contiguous() else 1 + hash(tensor.stride()) % 2**32
+    def make_readable(self, tensors: Sequence[Any]) -> list[Tensor]:
+        """Return the tensors, with copies in place of those that a kernel cannot read."""
+        readable = list(tensors)
+        for index in self.copied:
+            readable[index] = readable_copy(tensors[index])
+        return readable
 
-    def run(self) -> Fingerprints:
-        return Fingerprints(self._length, [(indices, take()) for indices, take in self._calls])
+    def bind(self, readable: Sequence[Tensor]) -> Callable[[], Fingerprints]:
+        """Return a function that takes the fingerprints of these tensors. The caller keeps them at their addresses."""
+        length = len(readable)
+        calls = [
+            (indices, plan_fingerprint([readable[index] for index in indices], seeds))
+            for indices, seeds in self._batches.values()
+        ]
+        return lambda: Fingerprints(length, [(indices, take()) for indices, take in calls])
 
 
-def take_fingerprints(tensors: Sequence[Tensor | None]) -> Fingerprints:
-    """Return a fingerprint of each tensor. All kernels give the same one."""
-    return Plan(tensors).run()
+def take_fingerprints(tensors: Sequence[Tensor | None], plans: FormCache[Plan] | None = None) -> Fingerprints:
+    """Return a fingerprint of each tensor. All kernels give the same one. `plans` saves time in repeated calls."""
+    plan = plans.get(tensors, partial(Plan, tensors)) if plans else Plan(tensors)
+    readable = plan.make_readable(tensors)
+    return plan.bind(readable)()
 
 
 class RepeatedFingerprints:
-    """Takes the fingerprints of dense tensors that seldom move, such as parameters, with a plan that is made once."""
+    """Takes the fingerprints of dense tensors that seldom move, such as parameters, with calls that are made once."""
 
     def __init__(self) -> None:
-        self._plan: Plan | None = None
-        self._places: list[Any] = []
+        self._plans = FormCache[Plan]()
+        self._bound_to: tuple[Plan, list[int]] | None = None
 
     def take(self, tensors: Sequence[Tensor]) -> Fingerprints:
         """Return the same as `take_fingerprints`."""
-        places = [(tensor.data_ptr(), tensor.nbytes, tensor.stride()) for tensor in tensors]
-        plan = self._plan if self._plan and places == self._places else Plan(tensors)
-        self._plan = plan if plan.is_reusable else None
-        self._places = places
-        return plan.run()
+        plan = self._plans.get(tensors, partial(Plan, tensors))
+        readable = plan.make_readable(tensors)
+        addresses = list(map(Tensor.data_ptr, readable))
+        if plan.copied or self._bound_to != (plan, addresses):
+            self._take = plan.bind(readable)
+            self._bound_to = (plan, addresses)
+        return self._take()
 
 
 def read_fingerprints(*taken: Fingerprints) -> list[int]:

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.layout import Layout, kind_of
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.tensors import is_packed
+from hvd_gossip.utils.tensors import FormCache, is_packed
 from hvd_gossip.utils.torch_internals import count_tensors, owns_gradient
 
 __all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "scale_for"]
@@ -82,6 +82,8 @@ class Bucket(NamedTuple):
         kinds: Their planned shapes, dtypes and devices.
         split: The numbers of the parts that are not whole.
         places: The arguments of `as_strided` for each part, and then for each padding.
+        fitting: Keeps the result of `fits`.
+        unplanned: Keeps the places of the gradients that have to be converted.
     """
 
     buffer: int
@@ -93,10 +95,12 @@ class Bucket(NamedTuple):
     kinds: list[tuple[torch.Size, torch.dtype, torch.device]]
     split: list[int]
     places: list[tuple[Sequence[int], Sequence[int], int]]
+    fitting: FormCache[bool]
+    unplanned: FormCache[list[int]]
 
     def fits(self) -> bool:
         """Return whether the parameters still have their planned shapes, dtypes and devices."""
-        return list(map(kind_of, self.parameters)) == self.kinds
+        return self.fitting.get(self.parameters, lambda: list(map(kind_of, self.parameters)) == self.kinds)
 
     def suits_views(self) -> bool:
         """Return whether replacing its whole gradients by views saves time, and costs little memory."""
@@ -148,6 +152,7 @@ class Buckets:
         ]
         self._converted: tuple[int, Tensor] | None = None
         self._views: dict[int, list[Tensor]] = {}
+        self._unwritable = FormCache[tuple[list[int], list[int]]]()
         self.cut(scale)
 
     def cut(self, scale: int) -> None:
@@ -192,7 +197,8 @@ class Buckets:
         dtype, device = self._layout.kinds[buffer]
         kinds = [(self._slots[member].shape, dtype, device) for member in members]
         split = [number for number, part in enumerate(parts) if not part.is_whole]
-        return Bucket(buffer, begin, end, parts, members, parameters, kinds, split, [*places, *paddings])
+        places += paddings
+        return Bucket(buffer, begin, end, parts, members, parameters, kinds, split, places, FormCache(), FormCache())
 
     def fits(self, index: int) -> bool:
         """Return whether a parameter still has its planned shape, dtype and device."""
@@ -249,7 +255,7 @@ class Buckets:
         memory = self.memory_for(bucket)
         views = self.views(bucket, memory)
         gradients = [parameter.grad for parameter in bucket.parameters]
-        for place in self.find_unplanned(bucket.members, gradients):
+        for place in bucket.unplanned.get(gradients, partial(self.find_unplanned, bucket.members, gradients)):
             if (gradient := gradients[place]) is not None:
                 gradients[place] = self._convert(bucket.members[place], gradient)
         targets, sources = bucket.pair_up(views, gradients)
@@ -299,6 +305,17 @@ class Buckets:
                 places.append(place)
         return places
 
+    def find_unwritable(self, indices: list[int], gradients: Sequence[Tensor | None]) -> tuple[list[int], list[int]]:
+        """Return the places of the gradients that cannot take a mean in place, and of those that have a history."""
+
+        def find() -> tuple[list[int], list[int]]:
+            # An inference tensor has no version counter, and is replaced like a missing gradient.
+            ordinary = [None if gradient is None or gradient.is_inference() else gradient for gradient in gradients]
+            recorded = [place for place, g in enumerate(ordinary) if g is not None and g.requires_grad]
+            return self.find_unplanned(indices, ordinary), recorded
+
+        return self._unwritable.get(gradients, find, key=indices)
+
     def _accept(self, index: int, form: tuple[torch.dtype, tuple[int, ...], bool, bool]) -> bool:
         """Return whether a form differs only in the strides of dimensions of size 1, and then expect it from now on."""
         dtype, strides, is_neg, is_conj = form
@@ -341,19 +358,20 @@ class Destination:
         self._lenders = {key for key, bucket in lenders.items() if all(map(self._may_replace, bucket.members))}
         viewed = {part.member for key in self._lenders for part in lenders[key].parts if part.is_whole}
         indices = [index for index in range(len(is_dense)) if index not in viewed]
-        gradients = [self._receivers[index].grad if is_dense[index] else None for index in indices]
-        # An inference tensor has no version counter, and is replaced like a missing gradient.
-        gradients = [None if gradient is None or gradient.is_inference() else gradient for gradient in gradients]
-        for place in buckets.find_unplanned(indices, gradients):
+        gradients: list[Any] = [self._receivers[index].grad if is_dense[index] else None for index in indices]
+        unwritable, recorded = buckets.find_unwritable(indices, gradients)
+        self._targets: dict[int, Tensor] = dict(zip(indices, gradients, strict=True))
+        for place in recorded:
+            # A write through `data` leaves the history of a gradient usable.
+            self._targets[indices[place]] = gradients[place].data
+        for place in unwritable:
             index = indices[place]
             if is_dense[index] or is_sparse[index]:
                 self._new[index] = buckets.allocators[index]()
-                gradients[place] = self._new[index]
+                self._targets[index] = self._new[index]
             else:
                 self._receivers[index].grad = None
-        # A write through `data` leaves the history of a gradient usable.
-        pairs = zip(indices, gradients, strict=True)
-        self._targets = {index: g.data if g.requires_grad else g for index, g in pairs if g is not None}
+                del self._targets[index]
 
     def _may_replace(self, index: int) -> bool:
         receiver = self._receivers[index]

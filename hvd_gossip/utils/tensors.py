@@ -6,13 +6,49 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import groupby
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
-__all__ = ["as_array", "buckets_of", "contiguous_values", "has_no_gaps", "is_packed", "norms"]
+from hvd_gossip.utils.torch_internals import guard_forms
+
+__all__ = ["FormCache", "as_array", "buckets_of", "contiguous_values", "has_no_gaps", "is_packed", "norms"]
+
+
+class FormCache[T]:
+    """Keeps the last result that depends only on the *forms* of some tensors: all but their values and addresses.
+
+    Reading each tensor's attributes in each step takes several times as long as comparing all forms in one call. Lists
+    with None, wrappers or sparse tensors are not cached. The cache keeps no tensor alive.
+
+    Example:
+        >>> cache = FormCache()
+        >>> [cache.get([torch.rand(length)], lambda: text) for length, text in [(2, "a"), (2, "b"), (3, "c")]]
+        ['a', 'a', 'c']
+    """
+
+    def __init__(self) -> None:
+        self._last: tuple[object, Callable[..., bool], T] | None = None
+
+    def get(self, tensors: Sequence[Any], compute: Callable[[], T], key: object = None) -> T:
+        """Return the result of `compute`, which may also depend on a key."""
+        full_key = (len(tensors), key)
+        if self._last:
+            last_key, have_same_forms, result = self._last
+            if last_key == full_key and have_same_forms(*tensors):
+                return result
+        result = compute()
+        # A guard never accepts a list that has the same tensor twice.
+        guard = guard_forms(tensors) if len(set(map(id, tensors))) == len(tensors) else None
+        self._last = guard and (full_key, guard, result)
+        return result
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        """Let copies start empty, since a guard cannot be copied."""
+        return FormCache, ()
 
 
 def as_array(tensor: Tensor) -> np.ndarray:

@@ -18,7 +18,7 @@ import sys
 import threading
 import traceback
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from itertools import repeat
@@ -61,6 +61,7 @@ __all__ = [
     "disable_dynamo",
     "end_batch",
     "find_data_parallel",
+    "guard_forms",
     "has_averaged",
     "has_several_gradient_hooks",
     "has_step_hooks",
@@ -185,6 +186,29 @@ def owns_gradient(parameter: Tensor) -> bool:
 
 version_of: Callable[[Tensor], int] = attrgetter("_version")
 """Returns a number that grows with each in-place operation on a tensor."""
+
+
+def _is_plain_type(kind: Any) -> bool:
+    if kind is Tensor:
+        return True
+    parameter = torch.nn.Parameter
+    overrides = ("__torch_function__", "__torch_dispatch__")
+    return issubclass(kind, parameter) and all(getattr(kind, name) is getattr(parameter, name) for name in overrides)
+
+
+def guard_forms(tensors: Sequence[Any]) -> Callable[..., bool] | None:
+    """Return a function that tells whether as many other tensors have the forms of these, if PyTorch can do that.
+
+    It compares types, shapes, strides, dtypes, devices, `requires_grad` and dispatch keys. The last tell layouts, lazy
+    negation and conjugation, and inference tensors apart. A nested tensor would abort the process, but PyTorch does not
+    let one become the `grad` or the `data` of a plain tensor.
+    """
+    guards = getattr(torch._C._dynamo.guards, "TensorGuards", None)
+    if guards is None or not all(map(_is_plain_type, set(map(type, tensors)))):
+        return None
+    if any(tensor.layout is not torch.strided or tensor.is_nested for tensor in tensors):
+        return None
+    return guards(*tensors, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
 
 
 def sparse_entries(tensor: Tensor) -> tuple[Tensor, Tensor]:

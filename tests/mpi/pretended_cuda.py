@@ -26,7 +26,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 import hvd_gossip
 from hvd_gossip.comm.transport import torch_group
 from hvd_gossip.comm.transport.subgroups import Subgroups
-from hvd_gossip.utils import accelerator
+from hvd_gossip.utils import accelerator, torch_internals
 from hvd_gossip.utils.timer import Timer, timer
 
 PACKAGE = Path(hvd_gossip.__file__).parent
@@ -487,6 +487,12 @@ def pretended_cuda(monkeypatch):
     def group_tensors(*arguments):
         return {(device_of(lists[0][0]), dtype): (lists, at) for (_, dtype), (lists, at) in group(*arguments).items()}
 
+    def guard_forms(tensors):
+        # PyTorch's guard sees the real devices.
+        guard = torch_internals.guard_forms(tensors)
+        devices = guard and list(map(device_of, tensors))
+        return guard and (lambda *others: guard(*others) and list(map(device_of, others)) == devices)
+
     def with_rules(function):
         def call(*args, **kwargs):
             with DeviceRules(cuda):
@@ -507,6 +513,7 @@ def pretended_cuda(monkeypatch):
         patch.setattr(Tensor, "is_cpu", property(lambda tensor: device_of(tensor) == CPU))
         patch.setattr(Tensor, "record_stream", lambda tensor, stream: streams_of(tensor).append(stream))
         patch.setattr(torch._C, "_group_tensors_by_device_and_dtype", group_tensors)
+        patch.setattr("hvd_gossip.utils.tensors.guard_forms", guard_forms)
         patch.setattr(torch.UntypedStorage, "__getitem__", index_storage)
         patch.setattr(accelerator, "current_stream_id", lambda device: id(cuda.current_stream()))
         patch.setattr(accelerator, "find_capture_mode_switch", lambda: cuda.switch_capture_mode)

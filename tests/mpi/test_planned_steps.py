@@ -81,7 +81,7 @@ def test_a_plan_keeps_no_state_alive(name):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_a_plain_step_reads_only_the_forms_of_its_gradients(name, monkeypatch):
+def test_a_plain_step_plans_no_list_again(name, monkeypatch):
     # A test of the DDP hook leaves a hook for all optimizers.
     monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks", OrderedDict())
     model, optimizer = build(name)
@@ -90,8 +90,7 @@ def test_a_plain_step_reads_only_the_forms_of_its_gradients(name, monkeypatch):
     monkeypatch.setattr(tensor_lists, "forms_of", forms_of)
     monkeypatch.setattr(tensor_lists.TensorList, "current", mock.Mock(side_effect=AssertionError("checked again")))
     train(model, optimizer, [12])
-    # Adam reads them for their squares and for their sample.
-    assert forms_of.call_count == (2 if name == "adamw" and hvd.size() > 1 else 0)
+    assert forms_of.call_count == 0
 
 
 @pytest.mark.parametrize("way", ["no_grad", "data", "new data"])

@@ -1,8 +1,9 @@
 """Lists of tensors as columns, and the parameters that an optimizer trains."""
 
+import copy
 import gc
 import weakref
-from itertools import permutations
+from itertools import count, permutations
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch import nn
 from hvd_gossip.algorithms.feedback.trained import Block, trained_parameters
 from hvd_gossip.mixing.kernels import tensor_lists
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList, elementwise
+from hvd_gossip.utils.tensors import FormCache
 
 
 @pytest.mark.parametrize("shape", [(5,), (2, 3), (2, 1, 3, 4), (2, 3, 1, 1), (2, 3, 4, 5), (2, 3, 2, 4, 5)])
@@ -65,3 +67,31 @@ def test_frozen_empty_and_tied_parameters_are_left_out():
     assert trained.positions.tolist() == [0, 4]
     assert trained.groups.tolist() == [0, 1]
     assert trained_parameters(block, {id(frozen)}).positions.tolist() == [1]
+
+
+def test_a_form_cache_computes_anew_only_after_a_change():
+    class Tagged(nn.Parameter):
+        pass
+
+    cache = FormCache()
+    calls = count()
+    parameter = Tagged(torch.ones(2, 3))
+
+    def get(*tensors, key=None):
+        return cache.get(tensors, lambda: next(calls), key)
+
+    assert [get(parameter), get(parameter), get(parameter, key=[1]), get(parameter, key=[1])] == [0, 0, 1, 1]
+    parameter.data = parameter.data.view(3, 2)
+    assert [get(parameter, key=[1]), get(parameter, torch.ones(1)), get(parameter, torch.zeros(1))] == [2, 3, 3]
+    assert copy.deepcopy(cache).get([parameter, torch.ones(1)], lambda: "new") == "new"
+    reference = weakref.ref(parameter)
+    del parameter
+    assert reference() is None
+
+
+def test_new_tensors_get_their_own_addresses_and_forms():
+    listed = TensorList([torch.ones(2, 3)])
+    for tensor in (torch.ones(2, 3), torch.ones(2, 3), torch.ones(3, 2).t(), torch.ones(2, 3).double()):
+        listed = TensorList([tensor], listed.outline)
+        assert listed.addresses.tolist() == [tensor.data_ptr()]
+        assert listed.forms is TensorList([tensor]).forms

@@ -95,6 +95,54 @@ def test_owns_gradient(hold):
     assert not internals.owns_gradient(model.bias)
 
 
+def in_inference_mode(tensor):
+    with torch.inference_mode():
+        return tensor.clone()
+
+
+OTHER_FORMS = {
+    "shape": Tensor.flatten,
+    "strides": Tensor.t,
+    "expanded": lambda tensor: tensor[:1].expand(3, 3),
+    "dtype": Tensor.cdouble,
+    "device": lambda tensor: tensor.to("meta"),
+    "requires_grad": lambda tensor: tensor.clone().requires_grad_(),
+    "conjugate": Tensor.conj,
+    "negative": torch._neg_view,
+    "inference": in_inference_mode,
+    "parameter": lambda tensor: nn.Parameter(tensor, requires_grad=False),
+}
+WITHOUT_GUARD = {
+    "missing": lambda _: None,
+    "coo": Tensor.to_sparse,
+    "csr": Tensor.to_sparse_csr,
+    "csc": Tensor.to_sparse_csc,
+    "bsr": lambda tensor: tensor.to_sparse_bsr(1),
+    "bsc": lambda tensor: tensor.to_sparse_bsc(1),
+    "lazy": lambda _: nn.UninitializedParameter(),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*beta state")
+@pytest.mark.parametrize("change", OTHER_FORMS | WITHOUT_GUARD)
+def test_guard_forms(change):
+    tensor = torch.ones(3, 3, dtype=torch.complex64)
+    other = (OTHER_FORMS | WITHOUT_GUARD)[change](tensor)
+    guard = internals.guard_forms([torch.ones(2), tensor])
+    assert guard(torch.zeros(2), tensor * 2)
+    assert not guard(torch.zeros(2), other)
+    assert (internals.guard_forms([other]) is None) == (change in WITHOUT_GUARD)
+
+
+@pytest.mark.filterwarnings("ignore:.*prototype stage")
+def test_nested_tensors_have_no_guard_and_cannot_become_gradients():
+    nested = torch.nested.nested_tensor(list(torch.ones(3, 3)))
+    assert internals.guard_forms([nested]) is None
+    for name in ("grad", "data"):
+        with pytest.raises(RuntimeError):
+            setattr(nn.Parameter(torch.ones(3, 3)), name, nested)
+
+
 def test_count_tensors():
     tensor = torch.zeros(4)
     storage = tensor.untyped_storage()

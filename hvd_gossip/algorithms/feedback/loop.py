@@ -29,7 +29,7 @@ from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.migrations.states import upgrade_feedback
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.base import Mixer
-from hvd_gossip.mixing.kernels.tensor_lists import Mask, TensorList, missing_tensors
+from hvd_gossip.mixing.kernels.tensor_lists import Mask, missing_tensors
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -235,7 +235,7 @@ class Feedback:
             by_update=optimizer_kinds.orthogonalizes(optimizer, trained.parameters.tensors),
             has_momenta=self._is_clipped,
         )
-        gradients = missing_tensors(len(trained)) if skips else TensorList(trained.effective_gradients())
+        gradients = missing_tensors(len(trained)) if skips else trained.read("gradients", trained.effective_gradients())
         momenta = self._momenta(block, trained) if measurement.has_momenta else None
         self.measurements.before_update(measurement, trained, gradients, momenta)
 

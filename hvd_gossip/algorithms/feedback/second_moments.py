@@ -361,4 +361,4 @@ def values_to_square(trained: Trained, skips: bool) -> TensorList:
             if (gradient := values[index]) is not None:
                 alpha = trained.optimizer.param_groups[trained.groups[index]]["alpha"]
                 values[index] = (gradient - states[index].get("grad_avg", 0.0)) * alpha**0.5
-    return TensorList(values).as_matrices(trained.rows)
+    return trained.read("values to square", values).as_matrices(trained.rows)

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from hvd_gossip.utils.tensors import FormCache
 
 __all__ = [
     "CACHE_SIZE",
@@ -107,6 +109,15 @@ class Forms:
 forms_of = lru_cache(maxsize=CACHE_SIZE)(Forms)
 
 
+def read_forms(tensors: Sequence[Tensor]) -> Forms:
+    return forms_of(
+        tuple([tensor.dtype for tensor in tensors]),
+        tuple([tensor.device for tensor in tensors]),
+        tuple([tensor.shape for tensor in tensors]),
+        tuple(map(Tensor.stride, tensors)),
+    )
+
+
 class Outline(NamedTuple):
     """What a later list of the same tensors need not read again. It keeps none of them alive."""
 
@@ -114,6 +125,7 @@ class Outline(NamedTuple):
     pointers: list[int]
     forms: Forms
     column: Column
+    cache: FormCache[Forms]
 
 
 class TensorList:
@@ -123,7 +135,8 @@ class TensorList:
 
     Args:
         tensors: The tensors. None stands for a missing tensor, whose address is zero.
-        earlier: The outline of an earlier list. It is reused if the same objects still have the same addresses.
+        earlier: The outline of an earlier list. It is reused if the same objects still have the same addresses, and
+            its forms also for new tensors that are stored alike.
 
     Example:
         >>> TensorList([torch.zeros(2, 3), None, torch.zeros(4, dtype=torch.complex64)]).forms.lengths.tolist()
@@ -136,13 +149,11 @@ class TensorList:
         ids = list(map(id, self.tensors))
         pointers = list(map(Tensor.data_ptr, self._filled))
         if earlier is None or earlier.pointers != pointers or earlier.ids != ids:
-            forms = forms_of(
-                tuple([tensor.dtype for tensor in self._filled]),
-                tuple([tensor.device for tensor in self._filled]),
-                tuple([tensor.shape for tensor in self._filled]),
-                tuple(map(Tensor.stride, self._filled)),
-            )
-            earlier = Outline(ids, pointers, forms, Column(np.array(pointers, np.int64), forms.row_bytes))
+            read = partial(read_forms, self._filled)
+            # Most lists without an earlier one are used once, and need no cache.
+            forms = earlier.cache.get(self._filled, read) if earlier else read()
+            column = Column(np.array(pointers, np.int64), forms.row_bytes)
+            earlier = Outline(ids, pointers, forms, column, earlier.cache if earlier else FormCache())
         self.outline = earlier
         self.forms = earlier.forms
         self.column = earlier.column

@@ -18,6 +18,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.layout import check_tensors, kind_of
 from hvd_gossip.torch.engine.pairing import check_unnamed, sort_groups_that_differ
 from hvd_gossip.torch.engine.trained_parameters import TrainedParameters, parameters_of
+from hvd_gossip.utils.tensors import FormCache
 
 __all__ = ["OptimizerParameters"]
 
@@ -55,6 +56,7 @@ class OptimizerParameters:
         self.sorts_new_groups = True
         self._is_averaged = False
         self._kinds: list[Any] | None = None
+        self._comparisons = FormCache[bool]()
 
     def set_averaged(self, is_averaged: bool) -> None:
         """Note whether averages change the parameters. They do not if gradients are averaged instead."""
@@ -76,7 +78,9 @@ class OptimizerParameters:
     def have_changed(self) -> bool:
         """Return whether the next step has other parameters than `tensors`, or other shapes, dtypes or devices."""
         found = self.find_trained()
-        return list(map(kind_of, found)) != self._kinds or not all(map(is_, found, self.tensors))
+        if not all(map(is_, found, self.tensors)):
+            return True
+        return self._comparisons.get(found, lambda: list(map(kind_of, found)) != self._kinds)
 
     def select(self) -> None:
         """Continue with the parameters of the next step, on all ranks together.
@@ -97,6 +101,7 @@ class OptimizerParameters:
         self.wholes = wholes_of(tensors)
         self.whole_ids = set(map(id, self.wholes))
         self._kinds = list(map(kind_of, tensors))
+        self._comparisons = FormCache()
         self.ids.clear()
         self.ids.update(map(id, tensors))
         self.positions = [index for index, p in enumerate(parameters_of(self.optimizer)) if id(p) in self.ids]

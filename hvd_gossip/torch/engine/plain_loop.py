@@ -18,13 +18,14 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback.clipping import clip_factor
 from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.algorithms.look_ahead import OUTLIER_RATIO, bounded_factor
-from hvd_gossip.compression.fingerprints import Fingerprints, compare_fingerprints, take_fingerprints
+from hvd_gossip.compression.fingerprints import Fingerprints, Plan, compare_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.stamps import Stamps
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.replaced_attributes import replacing
+from hvd_gossip.utils.tensors import FormCache
 
 __all__ = ["Cause", "ClipCall", "Norm", "PlainLoop"]
 
@@ -86,6 +87,7 @@ class PlainLoop:
         self.usual_norm: Tensor | float = 0.0
         self._knows_last_call = False
         self.is_clipping = False
+        self._plans = FormCache[Plan]()
         self.restart()
 
     def restart(self) -> None:
@@ -133,7 +135,8 @@ class PlainLoop:
 
     def _take_fingerprints(self) -> None:
         if self.compares_values:
-            self._fingerprints.append(take_fingerprints([parameter.grad for parameter in self._parameters.tensors]))
+            gradients = [parameter.grad for parameter in self._parameters.tensors]
+            self._fingerprints.append(take_fingerprints(gradients, self._plans))
 
     def _look(self) -> None:
         assert self._stamps is not None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from operator import is_
 from typing import Any
 
@@ -18,6 +19,7 @@ from hvd_gossip.mixing.layout import kind_of
 from hvd_gossip.torch.engine.base import Owner
 from hvd_gossip.torch.engine.plain_loop import Cause, PlainLoop
 from hvd_gossip.utils.profiling import profile_range
+from hvd_gossip.utils.tensors import FormCache
 from hvd_gossip.utils.timer import timer
 from hvd_gossip.utils.torch_internals import local_tensors, version_of
 
@@ -65,6 +67,7 @@ class CommonModel:
         self._loop = loop
         self.tensors: list[Tensor] = []
         self._kinds: list[Any] = []
+        self._kind_cache = FormCache[list[Any]]()
         self._outlines: dict[str, Outline] = {}
         self.is_ahead = False
         self.has_written = False
@@ -103,9 +106,12 @@ class CommonModel:
             with torch.inference_mode(False):
                 wholes = self._parameters.wholes
                 self.tensors = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
-            self._kinds = list(map(kind_of, wholes))
+            self._kinds = self._read_kinds(wholes)
         torch._foreach_copy_(list(local_tensors(self.tensors)), list(values))
         self.is_ahead = True
+
+    def _read_kinds(self, tensors: Sequence[Tensor]) -> list[Any]:
+        return self._kind_cache.get(tensors, lambda: list(map(kind_of, tensors)))
 
     def keep_parameters(self) -> None:
         """Do that for the parameters, just after `go_back`."""
@@ -118,7 +124,7 @@ class CommonModel:
         gradients = [parameter.grad for parameter in self._parameters.wholes]
         if all(gradient is None for gradient in gradients):
             return 0.0
-        return timer.compute(inner_product, gradients, *self._list_both())
+        return timer.compute(inner_product, gradients, *self._list_both(), partial(self._list, "gradients"))
 
     def _list(self, name: str, tensors: Sequence[Tensor]) -> TensorList:
         """Return this rank's part of some tensors for a kernel, with the last plan if their addresses are the same."""
@@ -146,7 +152,8 @@ class CommonModel:
 
     def _find_state_edit(self) -> bool:
         """Return whether the script has just edited the optimizer's state, or has given a parameter another shape."""
-        is_reshaped = self.is_ahead and list(map(kind_of, self._parameters.wholes)) != self._kinds
+        wholes = self._parameters.wholes
+        is_reshaped = self.is_ahead and self._read_kinds(wholes) != self._kinds
         if not (is_reshaped or (self._state and self._state.have_changed(self._runner.user_optimizer))):
             return False
         self._loop.note(Cause.PARAMETERS if is_reshaped else Cause.STATE)

@@ -21,11 +21,13 @@ from hvd_gossip.algorithms.kept_weights import OWN_ATTRIBUTES, has_custom_step, 
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList
+from hvd_gossip.utils.tensors import FormCache
 from hvd_gossip.utils.torch_internals import local_tensors, step_without_hooks, take_step_hooks
 
 __all__ = [
     "OUTLIER_RATIO",
     "CommonStep",
+    "Scratch",
     "bounded_factor",
     "can_look_ahead",
     "inner_product",
@@ -36,6 +38,8 @@ __all__ = [
 CHUNK_PART = 8
 MIN_CHUNK_LENGTH = 1 << 22
 """Looking ahead copies the state of an eighth of the parameters at a time, or of this many values if that is more."""
+MAX_KEPT_LENGTH = 1 << 12
+"""The copy of a tensor up to this length costs more time to allocate than memory to keep."""
 OUTLIER_RATIO = 3.0
 """A replica looks ahead with at most this multiple of its usual clipped gradient, or of a limit on values."""
 USUAL_DECAY = 0.8
@@ -95,17 +99,41 @@ def bounded_factor(norm: Tensor, factor: Tensor, usual: Tensor, limit: float) ->
     return factor, usual.lerp((factor * norm).nan_to_num(limit), 1 - USUAL_DECAY)
 
 
+class Scratch:
+    """Copies lists of tensors. The copies of small ones, such as step counts, are reused by the next call."""
+
+    def __init__(self) -> None:
+        self._kept = defaultdict[object, FormCache[list[Tensor | None]]](FormCache)
+
+    def copy(self, name: object, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Return copies that last until the next call with this name. Their forms must not be changed."""
+        kept = self._kept[name].get(tensors, lambda: list(map(allocate_if_small, tensors)))
+        if small := [index for index, memory in enumerate(kept) if memory is not None]:
+            torch._foreach_copy_([kept[index] for index in small], [tensors[index] for index in small])
+        large = iter(clones([tensor for tensor, memory in zip(tensors, kept, strict=True) if memory is None]))
+        return [next(large) if memory is None else memory for memory in kept]
+
+
+def allocate_if_small(tensor: Tensor) -> Tensor | None:
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided
+    return torch.empty_like(tensor) if is_plain and tensor.numel() <= MAX_KEPT_LENGTH else None
+
+
 @torch.no_grad()
-def look_ahead(optimizer: Optimizer, factor: Tensor | float = 1.0, max_value: float | None = None) -> None:
+def look_ahead(
+    optimizer: Optimizer, factor: Tensor | float = 1.0, max_value: float | None = None, scratch: Scratch | None = None
+) -> None:
     """Step the parameters with their gradients, times a factor and clamped. Gradients and optimizer do not change."""
-    for chunk in chunks_of(optimizer):
+    is_custom = has_custom_step(optimizer)
+    for number, chunk in enumerate(chunks_of(optimizer)):
         # PyTorch lets a group list a parameter twice.
         parameters = list({id(parameter): parameter for _, members in chunk for parameter in members}.values())
-        states = copy_states([optimizer.state.get(parameter, {}) for parameter in parameters])
+        # Only PyTorch's optimizers are known to leave the forms of their state alone.
+        states = copy_states([optimizer.state.get(p, {}) for p in parameters], None if is_custom else scratch, number)
         groups = [{**copy_options(group), "params": members} for group, members in chunk]
         stand_in = create_stand_in(optimizer, groups, dict(zip(parameters, states, strict=True)))
         gradients: list[Any] = [parameter.grad for parameter in parameters]
-        memories = [parameter.data for parameter in parameters] if has_custom_step(optimizer) else []
+        memories = [parameter.data for parameter in parameters] if is_custom else []
         try:
             set_gradients(parameters, clipped_gradients(gradients, factor, max_value))
             step_without_hooks(stand_in)
@@ -149,7 +177,7 @@ def clipped_gradients(gradients: list[Tensor], factor: Tensor | float, max_value
     return gradients
 
 
-def copy_states(states: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def copy_states(states: Sequence[Mapping[str, Any]], scratch: Scratch | None, chunk: int) -> list[dict[str, Any]]:
     """Return a deep copy of each parameter's state. Tensors with the same name are copied together."""
     copies = [dict(state) for state in states]
     holders = defaultdict[str, list[dict[str, Any]]](list)
@@ -160,7 +188,9 @@ def copy_states(states: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
             else:
                 state[name] = copy.deepcopy(value)
     for name, members in holders.items():
-        for state, clone in zip(members, clones([state[name] for state in members]), strict=True):
+        tensors = [state[name] for state in members]
+        copied = scratch.copy((chunk, name), tensors) if scratch else clones(tensors)
+        for state, clone in zip(members, copied, strict=True):
             state[name] = clone
     return copies
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from kernel_choice import use_kernels
 
-from hvd_gossip.algorithms.look_ahead import inner_product, look_ahead
+from hvd_gossip.algorithms.look_ahead import MAX_KEPT_LENGTH, Scratch, inner_product, look_ahead
 from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.mixing.kernels.tensor_lists import TensorList, real
 
@@ -20,6 +20,28 @@ def test_a_parameter_that_is_listed_twice_looks_ahead_as_it_steps():
     look_ahead(torch.optim.SGD([ahead, ahead], lr=0.25))
     torch.optim.SGD([plain, plain], lr=0.25).step()
     assert torch.equal(ahead, plain)
+
+
+@pytest.mark.parametrize("optimizer_class", [torch.optim.AdamW, torch.optim.Adafactor, torch.optim.NAdam])
+def test_reused_copies_of_the_state_change_no_bit(optimizer_class):
+    def train(scratch):
+        torch.manual_seed(0)
+        parameters = [torch.nn.Parameter(torch.randn(shape)) for shape in [(3,), (MAX_KEPT_LENGTH, 2), (3,), (2, 2)]]
+        optimizer = optimizer_class(parameters, lr=0.1)
+        for skipped in (None, None, None, 0, 2, 2, None):
+            for index, parameter in enumerate(parameters):
+                parameter.grad = None if index == skipped else torch.randn_like(parameter)
+            look_ahead(optimizer, 0.5, scratch=scratch)
+            optimizer.step()
+        return parameters, optimizer.state_dict()["state"]
+
+    torch.testing.assert_close(train(Scratch()), train(None), rtol=0, atol=0)
+
+
+def test_only_small_copies_are_kept():
+    scratch = Scratch()
+    first, second = (scratch.copy("a", [torch.full((n,), value) for n in (2, MAX_KEPT_LENGTH + 1)]) for value in (1, 2))
+    assert [int(copy[-1]) for copy in (*first, *second)] == [2, 1, 2, 2]
 
 
 @pytest.mark.filterwarnings("ignore:Sparse")

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.gossip import LAST_STEPS, STATE_FORMAT, Delays, Excess, Gossip
-from hvd_gossip.algorithms.look_ahead import CommonStep, look_ahead
+from hvd_gossip.algorithms.look_ahead import CommonStep, Scratch, look_ahead
 from hvd_gossip.algorithms.method_choice import Method
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.transport.headers import Header
@@ -72,6 +72,7 @@ class GossipEngine(MeanEngine):
         self._loop = PlainLoop(self._parameters, self._passes)
         self._saved: dict[str, Any] | None = None
         self._told: set[Cause] = set()
+        self._scratch = Scratch()
         self._is_finite = True
         self._restart(Delays())
 
@@ -368,7 +369,8 @@ class GossipEngine(MeanEngine):
         self._common.keep_parameters()
         if self._is_finite:
             with profile_range("update"):
-                timer.compute(look_ahead, self._runner.user_optimizer, *self._loop.clipping_ahead(self._runner.scale))
+                clipping = self._loop.clipping_ahead(self._runner.scale)
+                timer.compute(look_ahead, self._runner.user_optimizer, *clipping, self._scratch)
         self._decrease = -self._common.inner_product()
         if not is_under_way:
             # Without overlap, the mean has to be taken while the gradients last.

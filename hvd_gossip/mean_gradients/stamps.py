@@ -46,7 +46,7 @@ class Stamps:
 
     def _take(self) -> None:
         self._gradients = self._find_gradients()
-        self._versions = list(map(version_of, self._gradients))
+        self._versions = versions_of(self._gradients)
         self._ids: set[int] | None = None
 
     def _find_gradients(self) -> list[Tensor]:
@@ -55,7 +55,7 @@ class Stamps:
     def compare(self) -> Changes:
         """Return the changes since the stamps were taken."""
         gradients = self._find_gradients()
-        writes = tuple(map(sub, map(version_of, gradients), self._versions))
+        writes = tuple(map(sub, versions_of(gradients), self._versions))
         are_same = list(map(is_, gradients, self._gradients))
         if all(are_same):
             return Changes(writes)
@@ -81,6 +81,14 @@ class Stamps:
     def have_changed(self) -> bool:
         """Whether a gradient was removed or assigned, or PyTorch has counted a write to it."""
         return any(self.compare().writes)
+
+
+def versions_of(gradients: Sequence[Tensor]) -> list[int]:
+    try:
+        return list(map(version_of, gradients))
+    except RuntimeError:
+        # An inference tensor has no version counter, and is read-only outside of inference mode.
+        return [0 if gradient.is_inference() else version_of(gradient) for gradient in gradients]
 
 
 def copy_gradients(parameters: Sequence[Tensor]) -> list[Tensor | None]:

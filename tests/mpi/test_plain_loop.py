@@ -103,6 +103,21 @@ def test_a_script_that_is_not_plain_takes_the_steps_of_the_mean_and_is_told_why_
     assert hvd.rank() or (len(lines) == 1 and cause in lines[0])
 
 
+def test_late_steps_end_with_gradients_from_inference_mode():
+    script = Script("sgd")
+    assert train(script, range(4))[-1]
+    for _ in range(3):
+        script.optimizer.zero_grad()
+        for parameter in script.model.parameters():
+            with torch.inference_mode():
+                gradient = torch.full_like(parameter, 0.01 * hvd.rank())
+            parameter.grad = gradient
+        script.optimizer.synchronize()
+        script.optimizer.step()
+    assert not script.gossip.feedback.is_delayed
+    assert_equal_on_all_ranks(flat(script.model))
+
+
 @pytest.mark.sampled(10, shift=1)
 @pytest.mark.parametrize("name", IRREGULAR)
 def test_a_plain_loop_that_ceases_to_be_one_blocks_at_once_and_for_longer_each_time(name):

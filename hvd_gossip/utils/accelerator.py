@@ -356,7 +356,8 @@ class Stopwatch:
         milliseconds = 0.0
         while self._intervals and (waits or self._intervals[0][1].query()):
             start, end = self._intervals.popleft()
-            end.synchronize()
+            if waits:
+                end.synchronize()
             milliseconds += start.elapsed_time(end)
         return milliseconds / 1000
 

@@ -143,7 +143,8 @@ def draw(runs: list[Run], path: Path) -> Path:
         draw_panels(lines[1], runs, names, "modelled_seconds")
     if equal := [name for run, name in zip(runs, names, strict=True) if always_equal(run)]:
         text = "0, not shown:\n" + "\n".join(equal if len(equal) < 4 else [f"{len(equal)} runs"])
-        axes[-1].text(0.03, 0.03, text, transform=axes[-1].transAxes, color="0.4", fontsize=9)
+        # A legend finds a place without curves.
+        axes[-1].legend([], [], title=text, title_fontsize=9, frameon=False).get_title().set_color("0.4")
     legend(figure, columns=max(1, min(4, len(runs), 200 // max(map(len, names)))))
     figure.suptitle(title_of(runs), fontweight="bold")
     return save(figure, path)
@@ -153,7 +154,7 @@ def draw_panels(axes: Any, runs: list[Run], names: list[str], x: str) -> None:
     """Draw all panels against an entry of the records, "epoch" or "modelled_seconds"."""
     metrics = {run.metric_title for run in runs}
     metric = metrics.pop() if len(metrics) == 1 else "metric"
-    samples = "validation" if all(run.is_validated for run in runs) else "test"
+    samples = " or ".join(sorted({"validation" if run.is_validated else "test" for run in runs}))
     for axis, (title, value, logarithmic) in zip(axes, PANELS, strict=True):
         for index, (run, name) in enumerate(zip(runs, names, strict=True)):
             places, values = run.values(x), value(run)

@@ -58,6 +58,7 @@ def test_the_costs_of_a_late_step(here, nodes, monkeypatch):
     # The tensors of a real model are longer than these limits.
     monkeypatch.setattr(buckets, "MIN_BUCKET_LENGTH", 64)
     monkeypatch.setattr(look_ahead, "MIN_CHUNK_LENGTH", 1)
+    monkeypatch.setattr(look_ahead, "MAX_KEPT_LENGTH", 64)
     with pretended_cuda(monkeypatch) as cuda, counted_costs(monkeypatch) as costs:
         hvd.init()
         torch.cuda.set_device(here.rank)

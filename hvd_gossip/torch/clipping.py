@@ -39,8 +39,8 @@ __all__ = ["follow_clipping"]
 
 _runners: weakref.WeakKeyDictionary[OptimizerRunner, None] = weakref.WeakKeyDictionary()
 """In the order of their creation, which is the same on all ranks."""
-_last_norm: Norm | None = None
-"""The last call of `get_total_norm`."""
+_norm_type: float | None = None
+"""The order of the norm while `clip_grad_norm_` runs. Nothing is known of a norm that a script computes itself."""
 
 MIN_READING_LIMIT = 1e6
 """Gossiping ranks take a call with this limit for a way to read the norm, which one of them may do alone."""
@@ -57,7 +57,6 @@ def wrap_functions() -> None:
     with patching("clipping", "Call optimizer.synchronize() before you clip gradients"):
         wrap_gradient_function(torch.nn.utils.clip_grad_norm_, clipping_mean)
         wrap_gradient_function(torch.nn.utils.clip_grad_value_, clipping_mean)
-        wrap_gradient_function(torch.nn.utils.get_total_norm, noting_norm)
         # The last of these is called first.
         call_before_clipping(leave_to_plain_loop)
         call_before_clipping(note_clipping)
@@ -151,17 +150,13 @@ def clip_own_gradients(parameters: list[Tensor], limit: float | Tensor, norm: Te
     """Pass a call of `clip_grads_with_norm_` on to the runners that take allreduce's step sizes."""
     if not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
         return
-    clip_on_graphs(runners_in_use(), parameters, limit, norm, describe_norm(norm).type)
+    clip_on_graphs(runners_in_use(), parameters, limit, norm, 2.0 if _norm_type is None else _norm_type)
 
 
 @disable_dynamo
 def note_value_clipping(parameters: list[Tensor], limit: float) -> None:
     if limit < MIN_READING_LIMIT:
         clip_on_graphs(runners_in_use(), parameters, limit)
-
-
-def describe_norm(norm: Tensor) -> Norm:
-    return _last_norm if _last_norm and _last_norm.value is norm else Norm(norm, 2.0, None)
 
 
 @disable_dynamo
@@ -173,15 +168,15 @@ def leave_to_plain_loop(parameters: list[Tensor], limit: float | Tensor, norm: T
         if norm is not None and not isinstance(limit, Tensor) and limit >= MIN_READING_LIMIT:
             is_taken = loop.read_norm(parameters, limit, norm)
         else:
-            is_taken = loop.take_clipping(parameters, float(limit), None if norm is None else describe_norm(norm))
+            is_taken = loop.take_clipping(parameters, float(limit), None if norm is None else Norm(norm, _norm_type))
         if is_taken:
             parameters.clear()
 
 
 @disable_dynamo
-def note_norm(norm: Tensor, norm_type: float | str, count: int) -> None:
-    global _last_norm
-    _last_norm = Norm(norm, float(norm_type), count)
+def set_norm_type(norm_type: float | str | None) -> None:
+    global _norm_type
+    _norm_type = None if norm_type is None else float(norm_type)
 
 
 @disable_dynamo
@@ -210,23 +205,16 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
             leave_to_plain_loop(listed, limit, None)
             if all(parameter.grad is None for parameter in listed):
                 return None
+        elif listed and may_break_graph():
+            set_norm_type(arguments[1] if len(arguments) > 1 else options.get("norm_type", 2))
+            try:
+                return clip(listed, *arguments, **options)
+            finally:
+                set_norm_type(None)
         # PyTorch warns of an empty generator.
         return clip(listed or parameters, *arguments, **options)
 
     return clip_mean
-
-
-def noting_norm(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Return a `get_total_norm` that tells gossip which kind of norm `clip_grads_with_norm_` is given next."""
-
-    def measure_and_note(tensors: Any, *arguments: Any, **options: Any) -> Tensor:
-        listed = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        norm = measure(listed, *arguments, **options)
-        if may_break_graph():
-            note_norm(norm, arguments[0] if arguments else options.get("norm_type", 2), len(listed))
-        return norm
-
-    return measure_and_note
 
 
 def unscaling_mean(unscale: Callable[..., None]) -> Callable[..., None]:

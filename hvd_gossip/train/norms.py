@@ -134,7 +134,7 @@ def tensor_norms(tensors: Sequence[Tensor | None]) -> Tensor:
 
 
 def total_norm(tensors: Sequence[Tensor]) -> Tensor | None:
-    """Return the L2 norm of some tensors on their device, or None without any. `get_total_norm` may average them."""
+    """Return the L2 norm of some tensors on their device, or None without any."""
     if not tensors:
         return None
     norms = torch._foreach_norm([as_dense(tensor) for tensor in tensors])

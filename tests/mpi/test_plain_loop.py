@@ -47,6 +47,11 @@ def clip_each_tensor(script, step):
         nn.utils.clip_grad_norm_(parameter, 0.05)
 
 
+def clip_by_own_norm(script, step):
+    parameters = list(script.model.parameters())
+    nn.utils.clip_grads_with_norm_(parameters, 0.05, nn.utils.get_total_norm([p.grad for p in parameters], 1))
+
+
 def assign(script, step):
     script.optimizer.zero_grad()
     parameters = list(script.model.parameters())
@@ -69,6 +74,7 @@ IRREGULAR = {
     "decay after clipping": (decay_after_clipping, "edits the gradients"),
     "clipping by hand": (clip_by_hand, "edits the gradients"),
     "clipping each tensor": (clip_each_tensor, "does not clip all"),
+    "clipping by its own norm": (clip_by_own_norm, "does not clip all"),
     "clipping twice": (lambda script, step: [clip(script, 0.2), clip(script)], "does not clip all"),
     "a changing limit": (lambda script, step: clip(script, 0.05 + 0.001 * step), "does not clip all"),
     "an undeclared pass": (lambda script, step: script.loss(step + 100).backward(), "backward passes"),

@@ -350,7 +350,7 @@ def test_call_before_clipping(monkeypatch):
     assert [*seen, weight.grad.item()] == pytest.approx([4, 2, 1], rel=1e-5)
 
 
-@pytest.mark.parametrize("name", ["clip_grad_norm_", "clip_grad_value_", "get_total_norm"])
+@pytest.mark.parametrize("name", ["clip_grad_norm_", "clip_grad_value_"])
 def test_wrap_gradient_function(name, monkeypatch):
     function = getattr(nn.utils, name)
     (cell,) = function.__closure__

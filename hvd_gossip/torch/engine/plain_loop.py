@@ -1,8 +1,9 @@
 """Tells whether a script is a *plain loop*, the only kind whose steps may be late.
 
-A plain step consists of the declared backward passes, perhaps `GradScaler.unscale_`, at most one call of PyTorch's
-clipping for all gradients with the limit of the last step, and `step()`. Only then does it make no difference to the
-script that `.grad` is still its own gradient, and that the optimizer gets the mean one step later.
+A plain step consists of the declared backward passes, perhaps `GradScaler.unscale_`, at most one call of
+`clip_grad_norm_` or `clip_grad_value_` for all gradients with the limit of the last step, and `step()`. Only then does
+it make no difference to the script that `.grad` is still its own gradient, and that the optimizer gets the mean one
+step later.
 """
 
 from __future__ import annotations
@@ -38,16 +39,15 @@ class Cause(Enum):
     STATE = "writes to optimizer.state"
     WEIGHTS = "writes to the weights"
     PASSES = "skips a step, or runs other backward passes than it has declared"
-    CLIPPING = "does not clip all gradients of one optimizer once per step, with the same limit"
+    CLIPPING = "does not clip all gradients of one optimizer by one clip_grad_norm_ or _value_, with a fixed limit"
     EDIT = "edits the gradients"
 
 
 class Norm(NamedTuple):
-    """The norm by which a script clips, its order, and the number of gradients that it covers, if that is known."""
+    """The norm by which a script clips, and its order, which is None if the script has computed it itself."""
 
     value: Tensor
-    type: float
-    gradients: int | None
+    type: float | None
 
 
 class ClipCall(NamedTuple):
@@ -161,7 +161,7 @@ class PlainLoop:
     def take_clipping(self, parameters: Sequence[Tensor], limit: float, norm: Norm | None) -> bool:
         """Clip the mean now, or once it has arrived. Return False if the caller has to clip the gradients itself."""
         given = [parameter for parameter in parameters if parameter.grad is not None]
-        is_plain = not self._has_clipped and self._is_whole(given) and (norm is None or norm.gradients == len(given))
+        is_plain = not self._has_clipped and self._is_whole(given) and (norm is None or norm.type is not None)
         self._has_clipped = True
         if not is_plain:
             self.note(Cause.CLIPPING)

@@ -109,6 +109,28 @@ def test_a_script_that_is_not_plain_takes_the_steps_of_the_mean_and_is_told_why_
     assert hvd.rank() or (len(lines) == 1 and cause in lines[0])
 
 
+@pytest.mark.parametrize("rank", [0, -1])
+@pytest.mark.parametrize("by", ["norm", "value"])
+def test_an_outlier_that_only_its_own_rank_clips_is_clipped_on_all_ranks(rank, by):
+    def clip_outlier(script, step):
+        parameters = list(script.model.parameters())
+        if nn.utils.get_total_norm([parameter.grad for parameter in parameters]) > 100:
+            (nn.utils.clip_grad_norm_ if by == "norm" else nn.utils.clip_grad_value_)(parameters, 0.05)
+
+    script = Script("sgd")
+    assert train(script, range(4), clip_outlier)[-1]
+    before = flat(script.model)
+    script.optimizer.zero_grad()
+    (script.loss(4) * (1e6 if hvd.rank() == rank % hvd.size() else 1)).backward()
+    clip_outlier(script, 4)
+    script.optimizer.step()
+    with hvd.averaged(script.model):
+        assert (flat(script.model) - before).norm() < 1
+    train(script, range(5, 8), clip_outlier)
+    assert_equal_on_all_ranks(flat(script.model))
+    assert (flat(script.model) - before).norm() < 1
+
+
 def test_late_steps_end_with_gradients_from_inference_mode():
     script = Script("sgd")
     assert train(script, range(4))[-1]

@@ -320,6 +320,7 @@ class GossipEngine(MeanEngine):
             unread_edit=loop.unread_edit,
             excess=excess * shards,
             decrease=self._decrease * shards,
+            clipping=None if runner.is_idle else loop.last_call,
             options=leading,
         )
         self._decrease = 0.0
@@ -386,7 +387,9 @@ class GossipEngine(MeanEngine):
             self.agreement.reducer.rounds.rest()
             report = self._read(late.report)
             self._receive(report)
-        timer.compute(self._loop.clip_mean, late.clipping, self._common.tensors)
+        # A script may clip only on the rank that has an outlier, but the outlier reaches all of them.
+        clipping = report.clipping if report.updates_differ else late.clipping
+        timer.compute(self._loop.clip_mean, clipping, self._common.tensors)
         if report.any_is_finite:
             late.update.replace_options(self._leader.unpack(report.options))
             self._common.update(late.update, returns_to_script)

@@ -19,12 +19,13 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.transport.headers import Header
 from hvd_gossip.mean_gradients.rounds import Rounds
-from hvd_gossip.torch.engine.plain_loop import Cause
+from hvd_gossip.torch.engine.plain_loop import Cause, ClipCall
 from hvd_gossip.utils.accelerator import HostCopy
 
 __all__ = ["PURPOSE", "Leader", "OwnReport", "PendingReport", "Report"]
 
 PURPOSE = "average its gradients (optimizer.step)"
+CLIPPING_TERMS = 5
 
 type Options = Mapping[tuple[int, str], Any]
 """Hyperparameters, by the index of their group and their name."""
@@ -64,6 +65,26 @@ class Leader(NamedTuple):
         return {(i, name): tuple(islice(rest, length)) if length else next(rest) for i, name, length in self.options}
 
 
+def pack_clipping(call: ClipCall | None) -> list[float]:
+    """Return a rank's part of the sums from which `unpack_clipping` makes one call for all ranks."""
+    if call is None:
+        return [0.0] * CLIPPING_TERMS
+    return [0, 0, 0, 1, call.limit] if call.norm_type is None else [1, call.limit, call.norm_type, 0, 0]
+
+
+def unpack_clipping(sums: Sequence[float]) -> ClipCall | None:
+    """Return the call of the ranks that have clipped, with their mean limit. One by norm comes before one by value.
+
+    Example:
+        >>> unpack_clipping(np.sum([pack_clipping(None), pack_clipping(ClipCall(5.0, 2.0))], axis=0).tolist())
+        ClipCall(limit=5.0, norm_type=2.0)
+    """
+    by_norm, norm_limits, norm_types, by_value, value_limits = sums
+    if by_norm:
+        return ClipCall(norm_limits / by_norm, norm_types / by_norm)
+    return ClipCall(value_limits / by_value, None) if by_value else None
+
+
 class OwnReport(NamedTuple):
     """What a rank says.
 
@@ -79,6 +100,7 @@ class OwnReport(NamedTuple):
         unread_edit: Whether it has found an edit of the gradients that `causes` lacks.
         excess: Its excess loss.
         decrease: The decrease that its last look-ahead has predicted.
+        clipping: Its deferred clipping.
         options: The hyperparameters that all ranks take from it, or as many zeros.
     """
 
@@ -93,6 +115,7 @@ class OwnReport(NamedTuple):
     unread_edit: Tensor | bool
     excess: Tensor | float
     decrease: Tensor | float
+    clipping: ClipCall | None
     options: Sequence[float]
 
 
@@ -107,6 +130,7 @@ class Report(NamedTuple):
     checksum: int
     excess: float
     decrease: float
+    clipping: ClipCall | None
     options: list[float]
 
 
@@ -132,7 +156,14 @@ class PendingReport:
         flags |= {"finite": own.is_finite, "written": own.has_written, "plain": not self.is_irregular}
         numbers = {"loaded": own.loaded, "update": own.update, "model": own.model}
         self._vote = Header(ranks, flags, numbers, own.kinds)
-        terms = [own.unread_write, own.unread_edit, own.excess, own.decrease, *own.options]
+        terms = [
+            own.unread_write,
+            own.unread_edit,
+            own.excess,
+            own.decrease,
+            *pack_clipping(own.clipping),
+            *own.options,
+        ]
         self._tensors = {index: term for index, term in enumerate(terms) if isinstance(term, Tensor)}
         self._copies = {index: HostCopy(term) for index, term in self._tensors.items()}
         self._sums = np.array([0 if isinstance(term, Tensor) else term for term in terms], np.float64)
@@ -174,7 +205,7 @@ class PendingReport:
             self._task.result()
         anyone = self._vote.flags()
         differ = self._vote.differences()
-        writes, edits, excess, decrease, *options = self._sums.tolist()
+        writes, edits, excess, decrease, *rest = self._sums.tolist()
         anyone[Cause.WEIGHTS.name] |= bool(writes)
         anyone[Cause.EDIT.name] |= bool(edits)
         return Report(
@@ -186,5 +217,6 @@ class PendingReport:
             checksum=self._vote.checksum(),
             excess=excess / self._ranks.size,
             decrease=decrease / self._ranks.size,
-            options=options,
+            clipping=unpack_clipping(rest[:CLIPPING_TERMS]),
+            options=rest[CLIPPING_TERMS:],
         )

@@ -131,6 +131,15 @@ def test_an_outlier_that_only_its_own_rank_clips_is_clipped_on_all_ranks(rank, b
     assert (flat(script.model) - before).norm() < 1
 
 
+def test_freezing_a_layer_is_not_reported_as_an_edit(caplog):
+    script = Script("sgd")
+    assert train(script, range(4))[-1]
+    script.model[0].requires_grad_(False)
+    assert not any(train(script, range(4, 8)))
+    lines = [line for line in caplog.messages if "plain loop" in line]
+    assert hvd.rank() or (len(lines) == 1 and "changes the trained parameters" in lines[0])
+
+
 def test_late_steps_end_with_gradients_from_inference_mode():
     script = Script("sgd")
     assert train(script, range(4))[-1]

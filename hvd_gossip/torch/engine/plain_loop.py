@@ -38,7 +38,7 @@ class Cause(Enum):
     OPTIMIZERS = "has a second optimizer for the same parameters"
     STATE = "writes to optimizer.state"
     WEIGHTS = "writes to the weights"
-    PASSES = "skips a step, or runs other backward passes than it has declared"
+    PASSES = "skips a step, assigns gradients, or runs other backward passes than it has declared"
     CLIPPING = "does not clip all gradients of one optimizer by one clip_grad_norm_ or _value_, with a fixed limit"
     EDIT = "edits the gradients"
 
@@ -114,9 +114,13 @@ class PlainLoop:
             self.note(Cause.PASSES)
         else:
             # The script may have read the norm of the last step's gradients.
-            self._stamps = None
-            self._fingerprints = []
+            self.stop_watching()
             self._are_assigned = False
+
+    def stop_watching(self) -> None:
+        """Look for no edits of the gradients so far."""
+        self._stamps = None
+        self._fingerprints = []
 
     def note_own_gradients(self) -> None:
         """Look at this rank's gradients just before the mean is due. Without a batch, it has none."""

@@ -108,6 +108,8 @@ class GossipEngine(MeanEngine):
     def _disconnect(self) -> None:
         if self.agreement:
             self._end_late_steps([Cause.PARAMETERS] if self._parameters.have_changed() else [])
+        # Other parameters would look like an edit of the gradients.
+        self._loop.stop_watching()
         self._common.tensors = []
         super()._disconnect()
 

@@ -107,7 +107,7 @@ class Scratch:
 
     def copy(self, name: object, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return copies that last until the next call with this name. Their forms must not be changed."""
-        kept = self._kept[name].get(tensors, lambda: list(map(allocate_if_small, tensors)))
+        kept: list[Any] = self._kept[name].get(tensors, lambda: list(map(allocate_if_small, tensors)))
         if small := [index for index, memory in enumerate(kept) if memory is not None]:
             torch._foreach_copy_([kept[index] for index in small], [tensors[index] for index in small])
         large = iter(clones([tensor for tensor, memory in zip(tensors, kept, strict=True) if memory is None]))

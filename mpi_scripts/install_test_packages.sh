@@ -3,8 +3,8 @@
 #
 #   bash mpi_scripts/install_test_packages.sh
 #
-# It needs root and apt-get, starts no service, and ends within six minutes. It never fails: tests that lack a package
-# are skipped with their reason.
+# It needs root and apt-get, starts no service, and waits for the network for at most four minutes. It never fails:
+# tests that lack a package are skipped with their reason.
 set -uo pipefail
 packages=(slurmctld slurmd slurm-client munge libpmix-dev iproute2 openssh-server bubblewrap debootstrap shellcheck
   dataset-fashion-mnist)
@@ -28,7 +28,7 @@ forbid_services() {
   chmod 755 "$policy"
 }
 
-# apt SECONDS ARGUMENTS…: call apt-get with a time limit.
+# apt SECONDS ARGUMENTS…: call apt-get with a time limit, or 0 for none.
 apt() {
   DEBIAN_FRONTEND=noninteractive timeout -k 5 "$1" apt-get -qq -o Dpkg::Use-Pty=0 -o DPkg::Lock::Timeout=20 "${@:2}" \
     </dev/null >"$log" 2>&1
@@ -40,8 +40,8 @@ install_missing() {
   mapfile -t missing < <(list_missing "$@")
   [ ${#missing[@]} -gt 0 ] || return 0
   install=(install --no-install-recommends "${missing[@]}")
-  # What is slow or hangs is the network. Packages that are being unpacked should not be interrupted.
-  if apt 75 --download-only "${install[@]}" && apt 50 --no-download "${install[@]}"; then
+  # What is slow or hangs is the network. An interrupted dpkg would refuse all later installations.
+  if apt 75 --download-only "${install[@]}" && apt 0 --no-download "${install[@]}"; then
     say "installed ${missing[*]}"
   else
     say "apt-get does not install ${missing[*]}: $(tail -n 1 "$log")"

@@ -80,7 +80,7 @@ def run(
 
     Raises:
         ValueError: data is missing, or the folder is in use by another job, holds another experiment, or holds
-            outdated runs that shall not be repeated.
+            outdated runs that shall not be repeated; or the limit is shorter than the start-up.
         TimeLimitError: runs are left at the limit.
     """
     limit = limit or TimeLimit()
@@ -88,6 +88,8 @@ def run(
     if is_simulated(experiment):
         prepare_simulations()
     check_inputs(experiment)
+    if limit.is_over:
+        raise ValueError("The start-up alone has used up --time_limit, so no run can make progress. Raise the limit.")
     with lock(experiment, folder, progress, repeats_outdated), exit_on_signals():
         failed: list[RunSpec] = []
         # Results of runs that try rates call for further ones: beyond the edge of the grid, and then for all seeds.

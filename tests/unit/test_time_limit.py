@@ -64,6 +64,14 @@ def test_a_run_is_stopped_at_the_limit_or_not_started_if_it_would_exceed_it(even
     assert "stopped by --time_limit" in capsys.readouterr().err
 
 
+def test_a_limit_that_the_start_up_exceeds_is_refused(events, monkeypatch, capsys):
+    monkeypatch.setattr(execute, "check_inputs", lambda _: monkeypatch.setattr(execute.time, "monotonic", lambda: 61))
+    with pytest.raises(SystemExit, match="2"):
+        main(["dbench", "study.yaml", "--time_limit", "1"])
+    assert not events
+    assert "start-up alone has used up --time_limit" in capsys.readouterr().err
+
+
 def test_an_experiment_that_fits_ends_as_usual(events):
     main(["dbench", "study.yaml", "--time_limit", "33"])
     assert events == [f"start {name}-n{n}-s{seed}" for n in (4, 2) for seed in (1, 2) for name in "ab"]

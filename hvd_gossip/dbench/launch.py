@@ -15,8 +15,10 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
+from io import TextIOWrapper
 from multiprocessing import forkserver
 from pathlib import Path
+from typing import cast
 
 from hvd_gossip.train.backends import device
 from hvd_gossip.utils.signals import handling
@@ -142,6 +144,8 @@ def simulate(arguments: Sequence[str], log_path: Path, jobs: int) -> None:
         file.flush()
         for stream in (sys.stdout, sys.stderr):
             os.dup2(file.fileno(), stream.fileno())
+    # A forked process ends without flushing what its exit functions have printed.
+    cast("TextIOWrapper", sys.stdout).reconfigure(line_buffering=True)
     device.share_cores(jobs)
     sys.argv = ["hvd-gossip", *arguments]
     # Only what it imports was wanted in advance; runpy would warn that it is there.

@@ -288,7 +288,7 @@ def test_simulations_with_workers_end_as_programs_do_and_only_final_runs_are_dra
     values |= {"implementations": {"ring": {"graph": "ring"}}, "launch": "hvd-gossip simulate -n {n} {options}"}
     values |= {"learning_rates": [0.01, 0.02], "options": {"task": SMALL[1], "epochs": 1, "data.workers": 1}}
     (tmp_path / "file.yaml").write_text(yaml.safe_dump(values))
-    assert "leaked" not in cli(0, "dbench", tmp_path / "file.yaml").check().err
+    assert "leaked" not in cli(0, "dbench", tmp_path / "file.yaml", PYTHONUNBUFFERED="").check().err
     assert ["tracker has finished" in path.read_text() for path in (tmp_path / "runs").glob("*.log")] == [True] * 3
     cli(0, "report", tmp_path / "runs", "--plot", tmp_path / "curves.svg").check()
     curves = (tmp_path / "curves.svg").read_text()

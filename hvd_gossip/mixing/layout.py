@@ -6,20 +6,26 @@ import itertools
 from collections.abc import Sequence
 from functools import cached_property
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.parameter import UninitializedParameter
 
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.tensors import FormCache
 
-__all__ = ["Layout", "Slot", "alias", "check_tensors", "kind_of", "memory_like"]
+__all__ = ["Layout", "Slot", "alias", "check_tensors", "kind_of", "kinds_of", "memory_like"]
 
 ALIGNMENT = 64
 """Bytes to which every tensor is aligned, as torch aligns its own allocations: kernels take the same path."""
 
 kind_of = attrgetter("shape", "dtype", "device")
+
+
+def kinds_of(tensors: Sequence[Tensor], cache: FormCache[list[Any]]) -> list[Any]:
+    """Return `kind_of` each tensor. The list is shared with later calls, and must not be modified."""
+    return cache.get(tensors, lambda: list(map(kind_of, tensors)))
 
 
 class Slot(NamedTuple):

@@ -15,7 +15,7 @@ from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.mixing.layout import check_tensors, kind_of
+from hvd_gossip.mixing.layout import check_tensors, kinds_of
 from hvd_gossip.torch.engine.pairing import check_unnamed, sort_groups_that_differ
 from hvd_gossip.torch.engine.trained_parameters import TrainedParameters, parameters_of
 from hvd_gossip.utils.tensors import FormCache
@@ -56,7 +56,7 @@ class OptimizerParameters:
         self.sorts_new_groups = True
         self._is_averaged = False
         self._kinds: list[Any] | None = None
-        self._comparisons = FormCache[bool]()
+        self._kind_cache = FormCache[list[Any]]()
 
     def set_averaged(self, is_averaged: bool) -> None:
         """Note whether averages change the parameters. They do not if gradients are averaged instead."""
@@ -80,7 +80,7 @@ class OptimizerParameters:
         found = self.find_trained()
         if not all(map(is_, found, self.tensors)):
             return True
-        return self._comparisons.get(found, lambda: list(map(kind_of, found)) != self._kinds)
+        return kinds_of(found, self._kind_cache) != self._kinds
 
     def select(self) -> None:
         """Continue with the parameters of the next step, on all ranks together.
@@ -100,8 +100,7 @@ class OptimizerParameters:
         self.tensors = tensors
         self.wholes = wholes_of(tensors)
         self.whole_ids = set(map(id, self.wholes))
-        self._kinds = list(map(kind_of, tensors))
-        self._comparisons = FormCache()
+        self._kinds = kinds_of(tensors, self._kind_cache)
         self.ids.clear()
         self.ids.update(map(id, tensors))
         self.positions = [index for index, p in enumerate(parameters_of(self.optimizer)) if id(p) in self.ids]

@@ -15,7 +15,7 @@ from hvd_gossip.algorithms.look_ahead import CommonStep, inner_product, with_att
 from hvd_gossip.compression.fingerprints import Fingerprints, RepeatedFingerprints, compare_fingerprints
 from hvd_gossip.mixing.kernels.tensor_lists import Outline, TensorList
 from hvd_gossip.mixing.kernels.updates import copy_either
-from hvd_gossip.mixing.layout import kind_of
+from hvd_gossip.mixing.layout import kinds_of
 from hvd_gossip.torch.engine.base import Owner
 from hvd_gossip.torch.engine.plain_loop import Cause, PlainLoop
 from hvd_gossip.utils.profiling import profile_range
@@ -106,12 +106,9 @@ class CommonModel:
             with torch.inference_mode(False):
                 wholes = self._parameters.wholes
                 self.tensors = [with_attributes_of(p, torch.empty_like(p, requires_grad=False)) for p in wholes]
-            self._kinds = self._read_kinds(wholes)
+            self._kinds = kinds_of(wholes, self._kind_cache)
         torch._foreach_copy_(list(local_tensors(self.tensors)), list(values))
         self.is_ahead = True
-
-    def _read_kinds(self, tensors: Sequence[Tensor]) -> list[Any]:
-        return self._kind_cache.get(tensors, lambda: list(map(kind_of, tensors)))
 
     def keep_parameters(self) -> None:
         """Do that for the parameters, just after `go_back`."""
@@ -153,7 +150,7 @@ class CommonModel:
     def _find_state_edit(self) -> bool:
         """Return whether the script has just edited the optimizer's state, or has given a parameter another shape."""
         wholes = self._parameters.wholes
-        is_reshaped = self.is_ahead and self._read_kinds(wholes) != self._kinds
+        is_reshaped = self.is_ahead and kinds_of(wholes, self._kind_cache) != self._kinds
         if not (is_reshaped or (self._state and self._state.have_changed(self._runner.user_optimizer))):
             return False
         self._loop.note(Cause.PARAMETERS if is_reshaped else Cause.STATE)

@@ -24,9 +24,9 @@ def on_cpu(setup: Setup) -> Setup:
 
 
 def create_model(device: torch.device) -> nn.Sequential:
-    """Return a model that is the same on all ranks and devices."""
+    """Return a model that is the same on all ranks and devices. Its last layer fills a bucket of its own in 4 bits."""
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 8)).to(device)
+    return nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 256)).to(device)
 
 
 def create_training(setup: Setup, overlap: bool = False, **options: Any) -> tuple[nn.Module, Any]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +27,7 @@ from hvd_gossip.utils.torch_internals import count_tensors, owns_gradient
 __all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "scale_for"]
 
 MIN_BUCKET_LENGTH = 1 << 13
-"""A shorter bucket would cost more in the headers of its messages than its overlap saves."""
+"""A shorter bucket of float32 would cost the host more time than its overlap saves, even on a slow link."""
 MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
 PEERS_PER_SCALE = 8
@@ -36,6 +36,9 @@ MIN_VIEW_LENGTH = 1 << 13
 """Copying this many values takes about as long as replacing a gradient by a view."""
 MIN_VIEWED_PART = 0.9
 """Views keep their whole bucket alive, so they have to fill this fraction of it."""
+
+type Range = tuple[int, int, int]
+"""The `buffer`, `begin` and `end` of a `Bucket`."""
 
 
 def scale_for(peers: int, is_nccl: bool = False) -> int:
@@ -141,8 +144,6 @@ class Buckets:
         self._layout = Layout(self.parameters, shared=False)
         self.members = self._layout.members
         self._slots = self._layout.slots
-        self._part = part
-        self._min_scale = min_scale
         self._is_complex = any(parameter.is_complex() for parameter in self.parameters)
         # The dtype, the strides, and the flags for lazy negation and conjugation that each gradient should have.
         self._forms = [(p.dtype, slot.stride, False, False) for p, slot in zip(parameters, self._slots, strict=True)]
@@ -153,36 +154,55 @@ class Buckets:
         self._converted: tuple[int, Tensor] | None = None
         self._views: dict[int, list[Tensor]] = {}
         self._unwritable = FormCache[tuple[list[int], list[int]]]()
-        self.cut(scale)
+        shortest = min_scale * MIN_BUCKET_LENGTH
+        longest = scale * MAX_BUCKET_LENGTH
+        ranges = [self._choose_ranges(buffer, part, shortest, longest) for buffer in range(len(self.members))]
+        self.cut(list(chain.from_iterable(ranges)))
 
-    def cut(self, scale: int) -> None:
-        """Cut the gradients anew, for another scale."""
-        self.scale = scale
-        buffers = range(len(self._layout.kinds))
-        buckets = [bucket for buffer in buffers for bucket in self._cut(buffer, scale * MAX_BUCKET_LENGTH)]
+    @property
+    def ranges(self) -> list[Range]:
+        """The range of each bucket."""
+        return [(bucket.buffer, bucket.begin, bucket.end) for bucket in self.all]
+
+    def can_cut(self, ranges: Sequence[Range]) -> bool:
+        """Return whether the `ranges` of other buckets cover as many values of each buffer as these do."""
+        return ends_of(ranges) == ends_of(self.ranges)
+
+    def cut(self, ranges: Sequence[Range]) -> None:
+        """Cut the gradients into these buckets."""
+        spans = list(map(self._spans, range(len(self.members))))
+        buckets = [self._plan(buffer, begin, end, spans[buffer]) for buffer, begin, end in ranges]
         self.all = sorted(buckets, key=lambda bucket: -min(bucket.members, default=0))
         self.lenders = {id(bucket): bucket for bucket in self.all if bucket.suits_views()}
         self._kept: dict[int, Tensor] = {}
         # The memory of each bucket's last views, and the number of our own tensors that use it.
         self._lent: dict[int, tuple[weakref.ref[torch.UntypedStorage], int]] = {}
 
-    def _cut(self, buffer: int, limit: int) -> list[Bucket]:
+    def _width(self, buffer: int) -> int:
         dtype, _ = self._layout.kinds[buffer]
-        width = 2 if dtype.is_complex else 1
+        return 2 if dtype.is_complex else 1
+
+    def _spans(self, buffer: int) -> dict[int, tuple[int, int]]:
+        """Return where each gradient of a buffer begins and ends, counted in real numbers."""
+        width = self._width(buffer)
         slots = {index: self._slots[index] for index in self.members[buffer]}
-        spans = {index: (slot.offset * width, slot.end * width) for index, slot in slots.items()}
-        bounds = [count_blocks(self._layout.lengths[buffer] * width) * BLOCK]
-        length = min(max(self._min_scale * MIN_BUCKET_LENGTH, self._part * bounds[0]), limit)
-        for offset, _ in reversed(spans.values()):
+        return {index: (slot.offset * width, slot.end * width) for index, slot in slots.items()}
+
+    def _choose_ranges(self, buffer: int, part: float, shortest: float, longest: int) -> list[Range]:
+        bounds = [count_blocks(self._layout.lengths[buffer] * self._width(buffer)) * BLOCK]
+        length = min(max(shortest, part * bounds[0]), longest)
+        for offset, _ in reversed(self._spans(buffer).values()):
             # A block that two tensors share waits for the later one.
             begin = count_blocks(offset) * BLOCK
-            while bounds[-1] - begin > 2 * limit:
-                bounds.append(bounds[-1] - limit)
+            while bounds[-1] - begin > 2 * longest:
+                bounds.append(bounds[-1] - longest)
             if bounds[-1] - begin >= length or begin == 0 < bounds[-1]:
                 bounds.append(begin)
-        return [self._plan(buffer, begin, end, find_parts(spans, begin, end), width) for end, begin in pairwise(bounds)]
+        return [(buffer, begin, end) for end, begin in pairwise(bounds)]
 
-    def _plan(self, buffer: int, begin: int, end: int, parts: tuple[Part, ...], width: int) -> Bucket:
+    def _plan(self, buffer: int, begin: int, end: int, spans: dict[int, tuple[int, int]]) -> Bucket:
+        parts = find_parts(spans, begin, end)
+        width = self._width(buffer)
         places: list[tuple[Sequence[int], Sequence[int], int]] = []
         paddings = []
         for part in parts:
@@ -424,6 +444,11 @@ def is_in_use(memory: weakref.ref[torch.UntypedStorage], own_users: int) -> bool
     if storage is None:
         return False
     return count_tensors(storage) > own_users or (storage.device.type == "cpu" and storage.is_shared())
+
+
+def ends_of(ranges: Sequence[Range]) -> dict[int, int]:
+    """Return where the last range of each buffer ends."""
+    return {buffer: end for buffer, _, end in sorted(ranges)}
 
 
 def find_parts(spans: dict[int, tuple[int, int]], begin: int, end: int) -> tuple[Part, ...]:

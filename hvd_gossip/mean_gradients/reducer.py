@@ -9,6 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Protocol
 
 import numpy as np
@@ -28,6 +29,8 @@ __all__ = ["Receiver", "Reducer"]
 
 BUCKET_PART = 0.2
 """The part of the gradients in a bucket. The last one travels after the backward pass."""
+PACKED_MIN_SCALE = 8
+"""The shortest bucket in 4 bits has so many times the values of an exact one, and about as many bytes."""
 MAX_PAUSE = 256
 """The most rounds without overlap after one that had to be repeated."""
 REORDERED_EVERY = 128
@@ -88,6 +91,8 @@ class Reducer[SenderT: Sender]:
         self._gains_by_overlap = not (network.is_local and all(p.is_cpu for p in parameters.values()))
         part = part or (BUCKET_PART if self._gains_by_overlap else 1.0)
         scale = scale_for(network.peers, network.backend.is_nccl)
+        if network.packed_depth is not None:
+            min_scale *= PACKED_MIN_SCALE
         self.buckets = Buckets(list(parameters.values()), part, scale, min_scale)
         self._positions = digest(list(parameters)) % 2**32
         self.rounds = create_rounds(self.buckets)
@@ -107,7 +112,7 @@ class Reducer[SenderT: Sender]:
         self._missing: dict[int, None] = {}
         self._watched = WatchedGradients(self.buckets.parameters)
         self._stamps: list[Stamps] = []
-        self._has_stamps = False
+        self._ends_with_mean = False
         self._is_outdated = False
         self._round_count = 0
         # The first step may still find that a loaded state continues with another method.
@@ -161,8 +166,9 @@ class Reducer[SenderT: Sender]:
         if not self.rounds.can_overlap:
             self._overlaps = False
             return
-        if len(self._complete) == len(self._indices) and parameter.is_cpu and parameter.numel() > MAX_BUCKET_LENGTH:
-            # No computation is left to overlap with, and the step can send a large embedding without a copy or a check.
+        is_last_on_cpu = len(self._complete) == len(self._indices) and parameter.is_cpu
+        if is_last_on_cpu and (self._ends_with_mean or parameter.numel() > MAX_BUCKET_LENGTH):
+            # No computation is left to overlap with. Later, the rest needs no check, and a large embedding no copy.
             return
         while bucket := self.rounds.next_bucket:
             self._missing = {member: None for member in bucket.members if member not in self._complete}
@@ -170,7 +176,7 @@ class Reducer[SenderT: Sender]:
                 break
             self.rounds.send_next()
             self._watched.add(bucket.members)
-            if self._has_stamps:
+            if self._ends_with_mean:
                 self._stamps.append(Stamps(bucket.parameters))
         self.buckets.end_gathering()
 
@@ -181,7 +187,7 @@ class Reducer[SenderT: Sender]:
     def check_only_versions(self) -> None:
         """Read no values to find edits, because the script cannot run between a pass and its mean."""
         self.check_edits(False)
-        self._has_stamps = True
+        self._ends_with_mean = True
 
     def _has_new_versions(self) -> bool:
         """Return whether a callback of the pass, or the script after a failed pass, has written a sent gradient."""
@@ -351,7 +357,6 @@ class Reducer[SenderT: Sender]:
             "format": 1,
             "tag": self._tag,
             "age": self._age,
-            "scale": self.buckets.scale,
             "slice": self._slice(),
             "rank": self._place,
             "buckets": buckets,
@@ -361,15 +366,16 @@ class Reducer[SenderT: Sender]:
         """Cut the buckets as they were cut in the loaded state. All ranks call this before the first round."""
         state = self.loaded or {}
         has_same_ranks = "rank" in state and state["rank"][1] == world.size
-        scale = state.get("scale", 1) if has_same_ranks else self.buckets.scale
-        if world.is_same(scale, "compare its buckets (optimizer.step)") and scale != self.buckets.scale:
-            self.buckets.cut(scale)
+        bounds = state["slice"][3:] if has_same_ranks else []
+        stored = list(zip(bounds[::3], bounds[1::3], bounds[2::3], strict=True))
+        ranges = stored if self.buckets.can_cut(stored) else self.buckets.ranges
+        if world.is_same(ranges, "compare its buckets (optimizer.step)") and ranges != self.buckets.ranges:
+            self.buckets.cut(ranges)
             self._create_means()
 
     def _slice(self) -> list[int]:
         """Return numbers that identify the values for which this rank keeps sizes."""
-        bounds = [number for bucket in self.buckets.all for number in bucket[:3]]
-        return [self._positions, *self._network.share, *bounds]
+        return [self._positions, *self._network.share, *chain.from_iterable(self.buckets.ranges)]
 
     def _load(self, state: Mapping[str, Any]) -> None:
         """Take a state. If it does not fit some rank, all ranks learn the sizes anew."""

@@ -113,6 +113,12 @@ def end_run(item: pytest.Item, report: pytest.TestReport, failed: bool) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _short_packed_buckets(monkeypatch):
+    """The small models of these tests need several buckets in 4 bits too."""
+    monkeypatch.setattr("hvd_gossip.mean_gradients.reducer.PACKED_MIN_SCALE", 1)
+
+
+@pytest.fixture(autouse=True)
 def _collected():
     """Free MPI objects on all ranks before the next test, not whenever the garbage collector of one rank runs."""
     modules = len(sys.modules)

@@ -185,6 +185,36 @@ def test_buckets_travel_during_the_backward_pass(has_unused, monkeypatch):
 
 
 @several_ranks
+@pytest.mark.parametrize(("compression", "width", "count"), [("none", 100, 4), ("int4", 100, 1), ("int4", 300, 4)])
+def test_no_bucket_is_too_short_to_pay_for_itself(compression, width, count, monkeypatch):
+    monkeypatch.undo()
+    pretend_nodes(monkeypatch, range(hvd.size()))
+    model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(4)))
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), compression=compression)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.ones(width)).sum().backward()
+        optimizer.step()
+    found = optimizer.gossip.engine.agreement.reducer
+    assert len(found.buckets.all) == count
+    # A single bucket is complete only when no computation is left for a second thread to overlap with.
+    assert (found.rounds._thread._last is not None) == (count > 1)
+
+
+@several_ranks
+def test_a_state_resumes_exactly_with_the_buckets_that_it_was_stored_with(monkeypatch):
+    old = Script(compression="int4")
+    old.train(range(3))
+    model, optimizer = through_a_file((old.model.state_dict(), old.optimizer.state_dict()))
+    monkeypatch.setattr(buckets, "MIN_BUCKET_LENGTH", 1 << 13)
+    new = Script(compression="int4")
+    assert len(reducer_of(new).buckets.all) == 1 < len(reducer_of(old).buckets.all)
+    new.model.load_state_dict(model)
+    new.optimizer.load_state_dict(optimizer)
+    assert torch.equal(new.train(range(3, 6)), old.train(range(3, 6)))
+
+
+@several_ranks
 def test_overlap_changes_no_bit(monkeypatch):
     overlapped = Script(compression="int4").train(range(6))
     monkeypatch.setattr("hvd_gossip.comm.runtime.progress_thread.is_allowed", lambda: False)
@@ -217,7 +247,6 @@ def test_a_large_first_layer_travels_without_a_copy_and_with_the_same_bits(edite
     monkeypatch.setattr(buckets, "MAX_BUCKET_LENGTH", 64)
     monkeypatch.setattr(buckets.Buckets, "view_of", lambda self, bucket: None)
     expected = train()
-    monkeypatch.setattr(reducer, "MAX_BUCKET_LENGTH", 64)
     monkeypatch.setattr(buckets.Buckets, "view_of", note_view)
     assert torch.equal(train(), expected)
     assert any(view is not None for view in views)

@@ -353,8 +353,6 @@ def test_a_state_with_short_buckets_resumes_exactly(cuda, scale, monkeypatch):
     old = Script(compression="int4")
     old.train(range(3))
     model, optimizer = copy.deepcopy((old.model.state_dict(), old.optimizer.state_dict()))
-    if scale == 1:
-        del optimizer["hvd_gossip"]["mean_gradients"]["scale"]
     monkeypatch.setattr(reducer, "scale_for", lambda *_: 4)
     new = Script(compression="int4")
     counts = [len(script.optimizer.gossip.engine.agreement.reducer.buckets.all) for script in (new, old)]

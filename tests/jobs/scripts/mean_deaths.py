@@ -15,6 +15,7 @@ import torch
 from forced_plans import always_delay
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.mean_gradients import reducer
 from hvd_gossip.mean_gradients.agreement import Agreement
 from hvd_gossip.mean_gradients.exchange import BucketMean
 from hvd_gossip.mean_gradients.reducer import Reducer
@@ -75,6 +76,7 @@ hvd.init(on_failure="continue")
 number = hvd.rank()
 torch.manual_seed(0)
 # Each weight fills a bucket.
+reducer.PACKED_MIN_SCALE = 1
 model = torch.nn.Sequential(torch.nn.Linear(100, 100), torch.nn.Linear(100, 100))
 model.bias = torch.nn.Parameter(torch.zeros(4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.25, momentum=0.25)

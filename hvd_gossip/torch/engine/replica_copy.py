@@ -142,38 +142,57 @@ def copy_state(world: World, optimizer: Optimizer, root: int) -> None:
     """Copy the state of each parameter, and the numbers in the groups, where some optimizers keep their step size."""
     for group in optimizer.param_groups:
         numbers = {name: value for name, value in group.items() if isinstance(value, Number | Tensor)}
-        assign_entries(group, receive(world, numbers, root), torch.device("cpu"))
+        assign_entries(group, receive(world, numbers, root), torch.empty(0, device="cpu"))
     state: Any = getattr(optimizer, "state", {})
     for parameter in parameters_of(optimizer):
         entries = receive(world, state.get(parameter, {}), root)
         if entries:
-            assign_entries(state.setdefault(parameter, {}), entries, parameter.device)
+            assign_entries(state.setdefault(parameter, {}), entries, parameter)
         else:
             state.pop(parameter, None)
 
 
+@dataclass
+class SentTensor:
+    """This rank's part of a tensor in main memory, with the placements, shape and strides if it is sharded."""
+
+    values: Tensor
+    sharding: dict[str, Any]
+
+
 def receive(world: World, entries: dict[str, Any], root: int) -> dict[str, Any]:
-    """Return the entries of the root, with their tensors in main memory."""
+    """Return the entries of the root, with a `SentTensor` for each tensor."""
 
     def pack(value: Any) -> Any:
-        return local_values(value).to("cpu", copy=True) if isinstance(value, Tensor) else value
+        if not isinstance(value, Tensor):
+            return value
+        placements = getattr(value, "placements", None)
+        sharding = {"placements": placements, "shape": value.shape, "stride": value.stride()} if placements else {}
+        return SentTensor(local_values(value).to("cpu", copy=True), sharding)
 
     return world.bcast(tree_map(pack, entries) if world.rank == root else None, root)
 
 
-def assign_entries(own: MutableMapping[str, Any], entries: dict[str, Any], device: torch.device) -> None:
-    """Write entries into a dictionary. Tensors are overwritten where possible, since others may refer to them."""
+def assign_entries(own: MutableMapping[str, Any], entries: dict[str, Any], like: Any) -> None:
+    """Write entries into a dictionary. Tensors are overwritten where possible, since others may refer to them.
 
-    def unpack(value: Any) -> Any:
+    New tensors get the device and the mesh of `like`.
+    """
+
+    def unpack(sent: Any) -> Any:
+        if not isinstance(sent, SentTensor):
+            return sent
+        if sent.sharding:
+            return type(like).from_local(sent.values.to(like.device), like.device_mesh, **sent.sharding)
         # PyTorch keeps step counts in main memory.
-        return value.to(device) if isinstance(value, Tensor) and value.dim() else value
+        return sent.values.to(like.device) if sent.values.dim() else sent.values
 
-    for name, value in entries.items():
+    for name, sent in entries.items():
         old = own.get(name)
-        if isinstance(old, Tensor) and isinstance(value, Tensor) and local_values(old).shape == value.shape:
-            local_values(old).copy_(value)
+        if isinstance(old, Tensor) and isinstance(sent, SentTensor) and local_values(old).shape == sent.values.shape:
+            local_values(old).copy_(sent.values)
         else:
-            own[name] = tree_map(unpack, value)
+            own[name] = tree_map(unpack, sent)
 
 
 def local_values(tensor: Any) -> Tensor:

@@ -370,6 +370,50 @@ def test_a_resumed_script_is_equal_bit_for_bit(nodes, dtype, name, monkeypatch):
         assert torch.equal(script.train(range(stop, stop + 4)), values[stop + 3]), stop
 
 
+def change_parameters(script, change):
+    if change == "add":
+        script.optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(3, dtype=torch.float64))]})
+    else:
+        script.model[0].requires_grad_(False)
+
+
+@pytest.mark.usefixtures("early")
+@pytest.mark.parametrize("compression", ["none", "int4"])
+@pytest.mark.parametrize("change", ["freeze", "add", "freeze before loading"])
+def test_a_resumed_script_that_trains_other_parameters_is_equal_bit_for_bit(change, compression):
+    build = partial(Script, algorithm="gossip:delay=true,tolerance=100", compression=compression)
+    first = build()
+    assert late_steps(first, range(9))[-1]
+    saved = first.save()
+    change_parameters(first, change)
+    resumed = build()
+    if change == "freeze before loading":
+        change_parameters(resumed, change)
+        resumed.train([0])
+    resumed.load(saved)
+    change_parameters(resumed, change)
+    assert torch.equal(resumed.train(range(9, 20)), first.train(range(9, 20)))
+    assert resumed.gossip.feedback == first.gossip.feedback
+    assert_equal_on_all_ranks(flat(resumed.model[0]))
+
+
+@pytest.mark.usefixtures("always")
+def test_a_layer_that_is_frozen_after_loading_has_the_common_values_although_a_rank_writes():
+    first = Script()
+    first.train(range(8))
+    with hvd.averaged(first.model):
+        common = flat(first.model[0])
+    script = Script()
+    script.load(first.save())
+    change_parameters(script, "freeze")
+    if hvd.rank() == 0:
+        script.model[-1].weight.data.zero_()
+    script.train(range(8, 12))
+    torch.testing.assert_close(flat(script.model[0]), common, rtol=0, atol=1e-14)
+    assert_equal_on_all_ranks(flat(script.model[0]))
+    script.check_agreement()
+
+
 @pytest.mark.sampled(5)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0", "saved while averaged"])

@@ -224,6 +224,50 @@ def test_sharded_replicas_take_late_steps_and_resume_exactly(here, mesh, compres
 
 
 @pytest.mark.usefixtures("replicated")
+def test_a_shard_that_is_frozen_after_resuming_late_steps_has_the_common_values(here, mesh, monkeypatch):
+    always_delay(monkeypatch.setattr)
+    model, optimizer = distributed(mesh, algorithm="gossip:delay=true")
+    train(here, model, optimizer, range(7))
+    with hvd.averaged(model):
+        common = whole(next(model.parameters())).clone()
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+    model, optimizer = distributed(mesh, algorithm="gossip:delay=true")
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    frozen = next(model.parameters()).requires_grad_(False)
+    train(here, model, optimizer, range(7, 10))
+    torch.testing.assert_close(whole(frozen), common, rtol=0, atol=1e-14)
+
+
+@pytest.mark.usefixtures("replicated")
+@pytest.mark.sampled(4)
+@pytest.mark.filterwarnings("ignore:The replicas have drifted apart")
+@pytest.mark.parametrize("algorithm", ["mean", "gossip:delay=true"])
+@pytest.mark.parametrize("change", ["edit", "roll back", "load into a new optimizer"])
+def test_sharded_replicas_take_the_optimizer_state_of_one_that_differs(here, mesh, algorithm, change, monkeypatch):
+    always_delay(monkeypatch.setattr)
+    model, optimizer = distributed(mesh, "adamw", algorithm=algorithm)
+    train(here, model, optimizer, range(4))
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+    train(here, model, optimizer, range(4, 7))
+    if change == "load into a new optimizer":
+        model, optimizer = distributed(mesh, "adamw", algorithm=algorithm)
+    if mesh["replicate"].get_local_rank() == 0 and change == "edit":
+        for state in optimizer.state.values():
+            state["exp_avg"].zero_()
+    elif mesh["replicate"].get_local_rank() == 0:
+        model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+    train(here, model, optimizer, range(7, 12))
+    optimizer.gossip.cancel_pending()
+    moments = torch.cat([whole(state["exp_avg_sq"]).flatten() for state in optimizer.state.values()])
+    assert all(torch.equal(moments, other) for other in here.allgather(moments))
+    # An edit replaces the update that a late step still owes.
+    steps = 9 if change != "edit" else 12 if algorithm == "mean" else 11
+    assert {int(state["step"]) for state in optimizer.state.values()} == {steps}
+
+
+@pytest.mark.usefixtures("replicated")
 def test_sharded_replicas_share_their_second_moments(here, mesh):
     def second_moments(model, optimizer):
         return torch.cat([whole(optimizer.state[p]["exp_avg_sq"]).flatten() for p in model.parameters()])

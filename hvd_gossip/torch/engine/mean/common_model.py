@@ -12,12 +12,19 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.look_ahead import CommonStep, inner_product, with_attributes_of
-from hvd_gossip.compression.fingerprints import Fingerprints, RepeatedFingerprints, compare_fingerprints
+from hvd_gossip.compression.fingerprints import (
+    Fingerprints,
+    RepeatedFingerprints,
+    compare_fingerprints,
+    read_fingerprints,
+    take_fingerprints,
+)
 from hvd_gossip.mixing.kernels.tensor_lists import Outline, TensorList
 from hvd_gossip.mixing.kernels.updates import copy_either
 from hvd_gossip.mixing.layout import kinds_of
 from hvd_gossip.torch.engine.base import Owner
 from hvd_gossip.torch.engine.plain_loop import Cause, PlainLoop
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.tensors import FormCache
 from hvd_gossip.utils.timer import timer
@@ -109,6 +116,32 @@ class CommonModel:
             self._kinds = kinds_of(wholes, self._kind_cache)
         torch._foreach_copy_(list(local_tensors(self.tensors)), list(values))
         self.is_ahead = True
+
+    def go_back_to_saved(self, common: Sequence[Tensor], left: Sequence[int] | None) -> bool:
+        """Go back to a saved common model, although the script trains other parameters now or has written to some.
+
+        Parameters are recognized by the fingerprints `left` of their values. If some are missing, only frozen ones go
+        back, since a repair averages the others. Return whether all have gone back.
+        """
+        if not (common and left):
+            return False
+        kinds = {(value.shape, value.dtype) for value in common}
+        saved = {(number, value.shape): value for number, value in zip(left, common, strict=True)}
+        wholes = parameters_of(self._runner.user_optimizer)
+        found = set()
+        pairs = []
+        for whole, value in zip(wholes, local_tensors(wholes), strict=True):
+            if (value.shape, value.dtype) not in kinds:
+                continue
+            (number,) = read_fingerprints(take_fingerprints([value]))
+            if (key := (number, value.shape)) in saved:
+                found.add(key)
+                pairs.append((whole, value, saved[key]))
+        is_complete = found == saved.keys()
+        for whole, value, shared in pairs:
+            if is_complete or id(whole) not in self._parameters.whole_ids:
+                value.data.copy_(shared)
+        return is_complete
 
     def keep_parameters(self) -> None:
         """Do that for the parameters, just after `go_back`."""

@@ -417,7 +417,7 @@ class GossipEngine(MeanEngine):
         counts, loaded, have_edited, *claims = zip(*self._world.allgather(own), strict=True)
         if self._needs_repair or max(loaded) >= 0 or any(have_edited):
             root = leader_of(loaded, have_edited, *claims)
-            copy_replica(self._world, self._parameters.optimizer, self._parameters.tensors, root)
+            copy_replica(self._world, runner.user_optimizer, self._parameters.tensors, root)
             runner.step_count = counts[root]
         self._replicas.end_step(self._parameters.tensors)
         self._common.has_written = False
@@ -524,6 +524,14 @@ class GossipEngine(MeanEngine):
         self._common.has_written = (delays.is_delayed or self._plans_late_step) and not is_unchanged
         if own["common"] and is_unchanged:
             self._common.keep(own["common"])
+        has_other_parameters = not is_unchanged and self._common.go_back_to_saved(own["common"], own["left"])
+        if self._ranks.allreduce_sum([has_other_parameters], PURPOSE) == [self._ranks.size]:
+            # The script has changed the trained parameters since, which ends the late steps.
+            self._common.has_written = False
+            self._excess = None
+            self._pause_for([Cause.PARAMETERS])
+            delays.run = 0
+            delays.interrupt()
 
 
 def excess_of(report: Report, run: int) -> Excess | None:

@@ -1,6 +1,7 @@
 """Replicas that FSDP2 shards over two ranks each, beside the simulator with as many whole replicas."""
 
 import copy
+import time
 from contextlib import nullcontext
 from functools import partial
 
@@ -424,6 +425,30 @@ def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh, options):
     assert optimizer.gossip.step_count == 3 + mesh["replicate"].size()
     assert not torch.equal(whole(model[2].weight), frozen)
     assert hvd.consensus_distance(model) < 1e-12
+
+
+@pytest.mark.usefixtures("replicated")
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("idle", [0, 1])
+@pytest.mark.parametrize(
+    "options", [{}, {"algorithm": "gossip:delay=true"}, {"algorithm": "allreduce"}, {"graph": "ring"}], ids=str
+)
+def test_a_replica_may_join_before_its_first_step(here, mesh, options, idle, monkeypatch):
+    always_delay(monkeypatch.setattr)
+    model, optimizer = distributed(mesh, **options)
+    if mesh["replicate"].get_local_rank() == idle:
+        # The others must already be waiting in their first step when the notice of the join arrives.
+        time.sleep(0.5)
+    else:
+        train(here, model, optimizer, range(3))
+    hvd.join()
+    assert optimizer.gossip.step_count == 3
+    train(here, model, optimizer, range(3, 6))
+    assert optimizer.gossip.step_count == 6
+    if "graph" not in options:
+        optimizer.gossip.cancel_pending()
+        optimizer.gossip.engine.show_common_model()
+        assert hvd.consensus_distance(model) < 1e-12
 
 
 def test_replicas_with_uneven_shards_use_the_graph_of_one_epoch(here, mesh):

@@ -44,8 +44,6 @@ class EpochVotes:
     def __init__(self, world: World) -> None:
         world.barrier(PURPOSE)
         self.ranks = world.own_checks("epochs")
-        # Only such waits answer ranks that have joined, which the peers of a shard need too.
-        self.ranks.needs_all = world.needs_all or not world.may_lose_ranks
         self.epoch: int | None = None
         self._neighbors = tree.neighbors_of(world.rank, world.size)
         self._restarts = 0

@@ -178,7 +178,9 @@ class World(CollectiveChecks):
         """
         comm = cast("Intracomm", self.comm.Split(color, self.rank if key is None else key))
         part = World(comm, name=self.unique_name(f"part {color}") if is_inspected and self.name else None)
-        part.may_lose_ranks, part.needs_all = self.may_lose_ranks, False
+        part.may_lose_ranks = self.may_lose_ranks
+        # Only waits that need all ranks notice one that joins. They would also fail for a death outside of the part.
+        part.needs_all = not self.may_lose_ranks
         comm.Free()
         self.register_cleanup(part.close)
         return part

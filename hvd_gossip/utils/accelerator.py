@@ -90,7 +90,8 @@ def use(device: torch.device) -> None:
 
 def using(device: torch.device) -> AbstractContextManager[Any]:
     """Return a context in which a GPU is the current one."""
-    return cuda.device(device) if device.type == "cuda" else nullcontext()
+    is_other_gpu = device.type == "cuda" and device.index != cuda.current_device()
+    return cuda.device(device) if is_other_gpu else nullcontext()
 
 
 def current_device() -> torch.device:
@@ -103,22 +104,33 @@ def identify(device: torch.device) -> str:
     return str(cuda.get_device_properties(device).uuid) if device.type == "cuda" else str(device)
 
 
+def current_stream(device: torch.device) -> Any:
+    """Return the current stream of a GPU. PyTorch builds a new object in each call, and a step needs about seventy."""
+    if device.index is None:
+        return cuda.current_stream(device)
+    known = vars(_own).setdefault("known_streams", {})
+    key = (device.index, current_stream_id(device))
+    if key not in known:
+        known[key] = cuda.current_stream(device)
+    return known[key]
+
+
 def marks(tensors: Sequence[Tensor]) -> list[Mark]:
     """Return the places up to which the current streams of these tensors' devices have been given work."""
     devices = dict.fromkeys(tensor.device for tensor in tensors if has_streams(tensor))
-    return [Mark(device, cuda.current_stream(device).record_event()) for device in devices]
+    return [Mark(device, current_stream(device).record_event()) for device in devices]
 
 
 def follow(places: Sequence[Mark]) -> None:
     """Let the current streams wait for these places; the host goes on."""
     for device, event in places:
-        cuda.current_stream(device).wait_event(event)
+        current_stream(device).wait_event(event)
 
 
 def wait(tensor: Tensor) -> None:
     """Wait until the current stream of a tensor's device has done its work."""
     if has_streams(tensor):
-        cuda.current_stream(tensor.device).synchronize()
+        current_stream(tensor.device).synchronize()
 
 
 def wait_for_all(device: torch.device) -> None:
@@ -168,13 +180,13 @@ def ignoring_captures() -> Iterator[None]:
 
 def current_streams(tensors: Sequence[Tensor]) -> dict[torch.device, Any]:
     """Return the current stream of each GPU that holds one of these tensors."""
-    return {tensor.device: cuda.current_stream(tensor.device) for tensor in tensors if has_streams(tensor)}
+    return {tensor.device: current_stream(tensor.device) for tensor in tensors if has_streams(tensor)}
 
 
 @contextmanager
 def in_streams(streams: dict[torch.device, Any]) -> Iterator[None]:
     """Give work to these streams. The host then waits for those that were not current, so that any stream may go on."""
-    others = [stream for device, stream in streams.items() if stream != cuda.current_stream(device)]
+    others = [stream for device, stream in streams.items() if stream != current_stream(device)]
     with ExitStack() as stack:
         if others:
             stack.enter_context(ignoring_captures())
@@ -189,7 +201,7 @@ def keep_for_current_stream(result: object) -> None:
     """Keep the allocator from reusing a freed tensor, or those of a tuple, before the current stream has used it."""
     for value in result if isinstance(result, tuple) else [result]:
         if isinstance(value, Tensor) and value.is_cuda:
-            value.data.record_stream(cuda.current_stream(value.device))
+            value.data.record_stream(current_stream(value.device))
 
 
 class Writers:
@@ -202,7 +214,7 @@ class Writers:
         """Note that the current stream of a GPU has written. This is cheap enough for every gradient."""
         key = (device, current_stream_id(device))
         if key not in self._streams:
-            self._streams[key] = cuda.current_stream(device)
+            self._streams[key] = current_stream(device)
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -216,7 +228,7 @@ class Writers:
         yield
         for device, number in others:
             if (device, current_stream_id(device)) not in streams:
-                streams[device, number].wait_event(cuda.current_stream(device).record_event())
+                streams[device, number].wait_event(current_stream(device).record_event())
 
     def clear(self) -> None:
         """Forget the streams."""
@@ -256,7 +268,7 @@ def handed_over[T](function: Callable[..., T], tensors: Sequence[Tensor]) -> Cal
                 return function(*arguments)
             finally:
                 for device, _ in places:
-                    cuda.current_stream(device).synchronize()
+                    current_stream(device).synchronize()
 
     return run
 
@@ -271,7 +283,7 @@ def enqueued_beside(function: Callable[[], object], tensor: Tensor) -> Callable[
     def run() -> list[Mark]:
         with using(tensor.device), beside(places):
             if tensor.is_cuda:
-                tensor.record_stream(cuda.current_stream(tensor.device))
+                tensor.record_stream(current_stream(tensor.device))
             function()
             return marks([tensor])
 
@@ -310,7 +322,7 @@ class Uploads:
             return value.to(self._device)
         with cuda.stream(self._stream):
             copied = to_device(value, self._device)
-        current = cuda.current_stream(self._device)
+        current = current_stream(self._device)
         current.wait_event(self._stream.record_event())
         copied.record_stream(current)
         return copied
@@ -348,7 +360,7 @@ class Stopwatch:
 
     def _record(self) -> Any:
         event = cuda.Event(enable_timing=True)
-        event.record(cuda.current_stream(self.device))
+        event.record(current_stream(self.device))
         return event
 
     def take_seconds(self, waits: bool = False) -> float:
@@ -378,7 +390,8 @@ class HostCopy:
 
     def has_arrived(self) -> bool:
         """Return whether the values are in main memory."""
-        return all(mark.event.query() for mark in self._marks)
+        self._marks = [mark for mark in self._marks if not mark.event.query()]
+        return not self._marks
 
     def values(self) -> Tensor:
         """Return the copy, after waiting for it if it has not arrived."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
@@ -104,11 +104,22 @@ def take_common_values(ranks: World, model: nn.Module) -> None:
     These are the common model, unless some ranks have written others. A plain mean would dilute such a write.
     """
     written = show_common_models(model)
-    parameters = [parameter for parameter in model.parameters() if not is_sharded(parameter)]
+    disputed = count_writers(ranks, list(model.parameters()), written)
+    shards = [parameter for parameter, _ in disputed if is_sharded(parameter)]
+    parts = {ranks: [(parameter, count) for parameter, count in disputed if not is_sharded(parameter)]}
+    if shards and (sharding := find_sharding(ranks, shards)):
+        # As in a step, a shard takes its values from the writers of the same shard.
+        parts[sharding.peers] = count_writers(sharding.peers, shards, written)
+    for peers, pairs in parts.items():
+        for parameter, count in pairs:
+            values = local(parameter)
+            values.copy_(counted_mean(peers, values, values if id(parameter) in written else None, count))
+
+
+def count_writers(ranks: World, parameters: Sequence[Tensor], written: Container[int]) -> list[tuple[Tensor, int]]:
+    """Return the parameters whose ids only some ranks have in `written`, each with the number of these ranks."""
     counts = ranks.allreduce_sum([id(p) in written for p in parameters], "tell which parameters it has written")
-    for parameter, count in zip(parameters, counts, strict=True):
-        if 0 < count < ranks.size:
-            parameter.copy_(counted_mean(ranks, parameter, parameter if id(parameter) in written else None, count))
+    return [(parameter, count) for parameter, count in zip(parameters, counts, strict=True) if 0 < count < ranks.size]
 
 
 def may_hold_statistics(tensor: Tensor) -> bool:

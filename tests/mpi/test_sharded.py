@@ -487,6 +487,29 @@ def test_averaged_merge_and_consensus_distance(here, mesh, monkeypatch):
     torch.testing.assert_close(values(model), values(mean))
 
 
+@pytest.mark.usefixtures("replicated")
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("algorithm", ["mean", "gossip:delay=true"])
+@pytest.mark.parametrize("is_local", [False, True])
+def test_the_write_of_one_replica_wins_in_averaged_and_merge(here, mesh, algorithm, is_local, monkeypatch):
+    always_delay(monkeypatch.setattr)
+    model, optimizer = distributed(mesh, algorithm=algorithm)
+    train(here, model, optimizer, range(7))
+    if mesh["replicate"].get_local_rank() == 1:
+        with torch.no_grad():
+            (model[2].weight.to_local() if is_local else model[2].weight).mul_(0.5)
+    before = replicas(here, mesh, model)
+    with hvd.averaged(model):
+        inside = replicas(here, mesh, model)
+    after = replicas(here, mesh, model)
+    hvd.merge(model)
+    merged = replicas(here, mesh, model)
+    written = before[1].expand_as(before)
+    torch.testing.assert_close(inside, written, rtol=0, atol=1e-14)
+    assert torch.equal(after, before)
+    torch.testing.assert_close(merged, written, rtol=0, atol=1e-14)
+
+
 def test_a_merged_model_loads_into_a_plain_one(here, mesh, folder):
     model, optimizer = distributed(mesh, algorithm="solo")
     train(here, model, optimizer, range(2))

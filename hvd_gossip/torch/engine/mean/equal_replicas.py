@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hvd_gossip.algorithms.feedback.trained import wholes_of
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compression.fingerprints import Fingerprints, RepeatedFingerprints, checksums
 from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, is_checked
@@ -109,7 +110,7 @@ class EqualReplicas:
         return hash((step_count, *values, self._has_hidden_write, *self._count_writes(parameters)))
 
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:
-        return [version_of(parameter) - last for parameter, last in zip(parameters, self._versions, strict=False)]
+        return [now - last for now, last in zip(versions_of(parameters), self._versions, strict=False)]
 
     def has_written(self, parameters: Sequence[Tensor]) -> bool:
         """Return whether PyTorch has counted a write since the last step, or this step has found another one."""
@@ -122,7 +123,7 @@ class EqualReplicas:
         try:
             yield
         finally:
-            self._versions = [version_of(p) - count for p, count in zip(parameters, counts, strict=False)]
+            self._versions = [now - count for now, count in zip(versions_of(parameters), counts, strict=False)]
 
     def make_equal(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, may_differ: bool) -> int:
         """Compare all values if the fingerprints differ, on all ranks together. Return the common step count."""
@@ -190,7 +191,13 @@ class EqualReplicas:
             self._hidden.remember(parameters)
         else:
             self._hidden.forget()
-        self._versions = list(map(version_of, parameters))
+        self._versions = versions_of(parameters)
+
+
+def versions_of(parameters: Sequence[Tensor]) -> list[int]:
+    """Return numbers that grow with each write. PyTorch counts those to a `DTensor` apart from those to its shard."""
+    pairs = zip(parameters, wholes_of(parameters), strict=True)
+    return [version_of(part) if part is whole else version_of(part) + version_of(whole) for part, whole in pairs]
 
 
 def options_of(optimizer: Optimizer) -> dict[tuple[int, str], Any]:

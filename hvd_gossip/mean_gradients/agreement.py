@@ -71,7 +71,6 @@ class Agreement:
         self._wholes = wholes
         self._factor = factor
         self._network = network
-        # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network, partial(Rounds, world, network))
         self.count_meeting: Callable[[], None] = lambda: None

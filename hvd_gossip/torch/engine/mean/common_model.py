@@ -127,20 +127,15 @@ class CommonModel:
             return False
         kinds = {(value.shape, value.dtype) for value in common}
         saved = {(number, value.shape): value for number, value in zip(left, common, strict=True)}
-        wholes = parameters_of(self._runner.user_optimizer)
-        found = set()
-        pairs = []
-        for whole, value in zip(wholes, local_tensors(wholes), strict=True):
-            if (value.shape, value.dtype) not in kinds:
-                continue
-            (number,) = read_fingerprints(take_fingerprints([value]))
-            if (key := (number, value.shape)) in saved:
-                found.add(key)
-                pairs.append((whole, value, saved[key]))
-        is_complete = found == saved.keys()
-        for whole, value, shared in pairs:
-            if is_complete or id(whole) not in self._parameters.whole_ids:
-                value.data.copy_(shared)
+        parameters = parameters_of(self._runner.user_optimizer)
+        pairs = zip(parameters, local_tensors(parameters), strict=True)
+        values = {id(whole): value for whole, value in pairs if (value.shape, value.dtype) in kinds}
+        numbers = read_fingerprints(take_fingerprints(list(values.values())))
+        keys = [(number, value.shape) for number, value in zip(numbers, values.values(), strict=True)]
+        is_complete = saved.keys() <= set(keys)
+        for key, (whole_id, value) in zip(keys, values.items(), strict=True):
+            if key in saved and (is_complete or whole_id not in self._parameters.whole_ids):
+                value.data.copy_(saved[key])
         return is_complete
 
     def keep_parameters(self) -> None:

@@ -24,7 +24,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from emulation import steps
-from emulation.network import NVLINK_GBITS
+from emulation.network import LATENCY_SECONDS, NVLINK_GBITS
 from emulation.steps import Figures
 from emulation.workloads import MODELS
 
@@ -36,11 +36,12 @@ MAX_RANKS = 16384
 """The tag of an emulated message is its peer's rank, and MPI guarantees only about twice as many tags."""
 COSTS = {"network_bytes": ("MB sent", 1e6), "peak_bytes": ("peak GB", 1e9), "waits": ("host's waits", 1)}
 """The label and the unit of the figures that are drawn as bars. A CPU has only the first."""
-LEGEND = """\
+LEGEND = f"""\
 Each time is followed by its limit: the longer of the step without communication and the link's time for the bytes.
 Per step, a node sends so many MB to other nodes, and a rank starts so many transfers. Repeat a run to see its noise.
-Left out: NCCL's kernels and buffers, protocol overhead, congestion, stragglers, the latency of MPI's small messages,
-data loading, and accuracy. Gossip takes only late steps here, but blocks in some steps of a real run."""
+A transfer and each hop of MPI's control messages take {1e6 * LATENCY_SECONDS:g} µs more. A vote has log2(ranks) hops.
+Left out: NCCL's kernels and buffers, protocol overhead, congestion, stragglers, data loading, and accuracy.
+Gossip takes only late steps here, but blocks in some steps of a real run."""
 ON_GPU = "Waits are the calls in a step in which the host waits for the GPU, on the fastest link."
 ON_CPU = "There is no GPU, so only the bytes mean anything. These times say nothing about a cluster of GPUs."
 

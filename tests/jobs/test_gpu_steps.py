@@ -13,6 +13,41 @@ SLOW_GBITS = 0.2
 QUICK = ["--seconds", "0.001", "--gbits", "3600", SLOW_GBITS]
 FOUR_BITS = 35 / 256
 """The part of its bytes in float32 that a block of 64 values keeps."""
+CONTROL_MESSAGES = """
+import sys, time, timeit
+import pytest, torch
+sys.path.append(sys.argv[1])
+from emulation import control, job, network
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.transport.headers import Header
+from hvd_gossip.comm.transport.transfer_watch import Notices
+
+job.become_rank_0(network.Cluster(8, 1, torch.device("cpu")))
+ranks = world.start()
+control.LATENCY_SECONDS = latency = 0.01
+notices = Notices(ranks.duplicate())
+for hops, call in [
+    (1, lambda: notices.send((1, 7), (0, 0))()),
+    (1, lambda: notices.send((1, 7), (0, 1))()),
+    (3, lambda: ranks.wait(Header(ranks, {"yes": True}, {}).is_done, "vote")),
+    (3, ranks.barrier),
+    (9, lambda: ranks.allgather(0)),
+    (9, lambda: ranks.gather(0)),
+    (9, lambda: ranks.bcast(0)),
+]:
+    assert timeit.timeit(call, number=1) >= hops * latency
+
+# Each hop overlaps with the host's work, but only a test starts the next one.
+barriers = [ranks.comm.Ibarrier(), ranks.comm.Ibarrier()]
+for is_done in (False, False, True):
+    time.sleep(latency)
+    assert barriers[0].Test() == is_done
+assert barriers[1].Test()
+
+for name in ("Allreduce", "Ibcast", "Isend", "recv", "alltoall"):
+    with pytest.raises(NotImplementedError, match=name):
+        getattr(ranks.comm, name)()
+"""
 
 
 def python(*arguments):
@@ -48,6 +83,11 @@ def test_every_method_sends_its_bytes_and_takes_the_time_of_the_link(tmp_path):
     assert "NVLink" in out and "0.2 Gbit/s" in out and "D-PSGD, one peer" in out and "Left out: " in out
     assert ("only the bytes mean anything" in out) == ("peak_bytes" not in results["alone"])
     assert Image.open(tmp_path / "steps.png").width > 400
+
+
+def test_control_messages_take_their_hops_or_are_refused():
+    job = python("-c", CONTROL_MESSAGES, FOLDER)
+    assert job.returncode == 0, job.stderr
 
 
 @pytest.mark.exhaustive

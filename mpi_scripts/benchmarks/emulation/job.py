@@ -9,59 +9,13 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
+import torch
 import torch.distributed as dist
-from mpi4py import MPI
 
+from emulation.control import Communicator, Request
 from emulation.network import Cluster, Group
-from hvd_gossip.comm.runtime import job, launcher, world
+from hvd_gossip.comm.runtime import job, launcher, mpi, world
 from hvd_gossip.comm.transport import choice, script_group, subgroups, torch_group, transfer_watch
-
-
-class Communicator(MPI.Intracomm):
-    """An MPI communicator whose ranks all say the same. Messages go to this process, and cost the host real calls."""
-
-    _size: int
-    _local_size: int
-
-    def __new__(cls, size: int, local_size: int) -> Any:
-        """Return a communicator of this many ranks, of which `local_size` share a node."""
-        self = super().__new__(cls, MPI.COMM_SELF.Dup())
-        self._size = size
-        self._local_size = local_size
-        return self
-
-    def __init__(self, size: int, local_size: int) -> None:
-        pass
-
-    def Get_size(self) -> int:
-        return self._size
-
-    def Dup(self, *_: object, **__: object) -> Communicator:
-        return Communicator(self._size, self._local_size)
-
-    def Split_type(self, *_: object, **__: object) -> Communicator:
-        return Communicator(self._local_size, self._local_size)
-
-    def allgather(self, value: Any) -> list[Any]:
-        return [value] * self._size
-
-    def gather(self, value: Any, root: int = 0) -> list[Any]:
-        return [value] * self._size
-
-    def Iallreduce(self, sent: Any, values: np.ndarray, op: MPI.Op = MPI.SUM) -> MPI.Request:
-        if op == MPI.SUM:
-            values *= self._size
-        return super().Iallreduce(sent, values, op)
-
-    def isend(self, *_: object) -> MPI.Request:
-        return MPI.REQUEST_NULL
-
-    def Send_init(self, values: np.ndarray, peer: int, tag: int) -> MPI.Prequest:
-        return super().Send_init(values, 0, tag=peer)
-
-    def Recv_init(self, values: np.ndarray, peer: int, tag: int) -> MPI.Prequest:
-        return super().Recv_init(values, 0, tag=peer)
 
 
 def nothing(*_: object) -> None:
@@ -74,7 +28,7 @@ def become_rank_0(cluster: Cluster) -> None:
     nodes = [rank - rank % cluster.gpus_per_node for rank in range(cluster.size)]
     replace_mpi(cluster, nodes)
     replace_nccl(cluster)
-    replace_script_group(nodes)
+    replace_script_group(cluster, nodes)
 
 
 def replace_mpi(cluster: Cluster, nodes: Sequence[int]) -> None:
@@ -87,6 +41,9 @@ def replace_mpi(cluster: Cluster, nodes: Sequence[int]) -> None:
         self.cross_size = cluster.nodes
 
     job._comm = Communicator(cluster.size, cluster.gpus_per_node)
+    mpi.Request = Request
+    mpi.Prequest = Request
+    mpi.with_large_objects = lambda comm: comm
     world.World.adopt = adopt_with_nodes
     world.check_placement = nothing
     world.inspect_stalls = nothing
@@ -104,7 +61,7 @@ def replace_nccl(cluster: Cluster) -> None:
     choice.TransportChoice._unfit_for_nccl = nothing
 
 
-def replace_script_group(nodes: Sequence[int]) -> None:
+def replace_script_group(cluster: Cluster, nodes: Sequence[int]) -> None:
     """Let the hook find the nodes of the cluster."""
     initialize = script_group.ScriptGroup.__init__
 
@@ -113,8 +70,16 @@ def replace_script_group(nodes: Sequence[int]) -> None:
         self.nodes = list(nodes)
         self.spans_nodes = nodes[-1] > 0
 
+    def allgather(self: script_group.ScriptGroup, value: Any) -> list[Any]:
+        # PyTorch gathers the sizes of objects and then their bytes, and the host waits for both.
+        for _ in range(2):
+            byte = torch.zeros(1, dtype=torch.uint8, device=cluster.device)
+            Group(cluster, range(cluster.size)).allreduce([byte]).wait()
+            byte.item()
+        return [value] * cluster.size
+
     script_group.ScriptGroup.__init__ = initialize_with_nodes
-    script_group.ScriptGroup.allgather = lambda _, value: [value] * len(nodes)
+    script_group.ScriptGroup.allgather = allgather
     script_group.store_and_timeout = lambda *_: (dist.HashStore(), None)
     dist.get_backend_config = lambda *_: "cuda:nccl,cpu:nccl"
 

@@ -18,6 +18,7 @@ from torch.futures import Future
 NVLINK_GBITS = 3600.0
 """What an H100 or H200 can send to the other GPUs of its node."""
 LATENCY_SECONDS = 30e-6
+"""The latency of a transfer of NCCL, and of each hop of a control message."""
 CALIBRATION_CYCLES = 50_000_000
 
 

@@ -22,8 +22,10 @@ PACKAGE = str(Path(hvd_gossip.__file__).parent)
 
 
 def count_calls(method, nodes):
-    from emulation import job
+    from emulation import control, job
 
+    # The polls of a wait would count as calls.
+    control.LATENCY_SECONDS = 0
     cluster = Cluster(nodes, 2, torch.device("cpu"))
     job.become_rank_0(cluster)
     if method == "hook":

@@ -1,7 +1,7 @@
 """Time whole training steps on one GPU, which acts as rank 0 of a larger job, beside DistributedDataParallel (DDP).
 
     python mpi_scripts/benchmarks/gpu_steps.py gpt2 resnet50 --nodes 8 --plot steps.png
-    python mpi_scripts/benchmarks/gpu_steps.py my_task.py --nodes 4 --gpus_per_node 8 --gbits 400 100
+    python mpi_scripts/benchmarks/gpu_steps.py my_task.py --nodes 4 --gpus_per_node 8 --passes 8 --gbits 400 100
 
 Kernels, streams and the host's work are real. Each transfer holds a stream for as long as its link would take. Start
 this script without mpirun. Without a GPU it runs on the CPU, where only the bytes mean anything.
@@ -41,7 +41,7 @@ Each time is followed by its limit: the longer of the step without communication
 Per step, a node sends so many MB to other nodes, and a rank starts so many transfers. Repeat a run to see its noise.
 A transfer and each hop of MPI's control messages take {1e6 * LATENCY_SECONDS:g} µs more. A vote has log2(ranks) hops.
 Left out: NCCL's kernels and buffers, protocol overhead, congestion, stragglers, data loading, and accuracy.
-Gossip takes only late steps here, but blocks in some steps of a real run."""
+Gossip follows a fixed plan. In the studies' median, 48% of its steps are late; all are late only in the best case."""
 ON_GPU = "Waits are the calls in a step in which the host waits for the GPU, on the fastest link."
 ON_CPU = "There is no GPU, so only the bytes mean anything. These times say nothing about a cluster of GPUs."
 
@@ -97,7 +97,9 @@ def name_speed(gbits: float) -> str:
 
 def describe_model(model: str, alone: Figures) -> str:
     """Return the title of a model's table and plot."""
-    return f"{model}: {alone['parameters'] / 1e6:,.1f}M parameters, batch {alone['batch_size']}, {alone['precision']}"
+    passes = "1 pass" if alone["passes"] == 1 else f"{alone['passes']} passes"
+    step = f"{passes} of {alone['batch_size']} samples per step"
+    return f"{model}: {alone['parameters'] / 1e6:,.1f}M parameters, {step}, {alone['precision']}"
 
 
 def print_model(model: str, results: dict[str, Figures], speeds: list[float]) -> None:
@@ -166,9 +168,15 @@ def parse_options() -> argparse.Namespace:
     )
     names = "; ".join(f"{method} ({label})" for method, (label, _) in steps.METHODS.items())
     add("--methods", nargs="+", default=list(steps.METHODS), help=f"some of: {names} (default: all)")
-    add("--batch_size", type=int, help="samples per GPU (default: 128 images, 8 sequences, or that of the task)")
+    add("--batch_size", type=int, help="samples per GPU and pass (default: 128 images, 8 sequences, or the task's)")
+    add("--passes", type=int, help="backward passes per step, whose gradients accumulate (default: 1, or the task's)")
     add("--data.folder", dest="folder", help="folder with the data of a task file")
-    add("--seconds", type=float, default=1.0, help="time per method and speed, for at least one step (default: 1)")
+    add(
+        "--seconds",
+        type=float,
+        default=8.0,
+        help="limit on the time per method and speed, which otherwise get 64 steps; `late` ignores it (default: 8)",
+    )
     add("--json", type=Path, help="file to write all figures to, including the time of each kernel")
     add("--plot", type=Path, help="PNG, SVG or PDF file to draw the figures in")
     options = parser.parse_args()
@@ -190,7 +198,7 @@ def check_options(options: argparse.Namespace) -> None:
         spec_string.check_choice("method", method, steps.METHODS)
     if min(options.nodes, options.gpus_per_node) < 1 or not 2 <= options.nodes * options.gpus_per_node <= MAX_RANKS:
         raise ValueError(f"Expected 2 to {MAX_RANKS:,} GPUs, but got {options.nodes} × {options.gpus_per_node}.")
-    for name in ("gbits", "seconds", "batch_size"):
+    for name in ("gbits", "seconds", "batch_size", "passes"):
         given = getattr(options, name)
         for value in given if isinstance(given, list) else [given]:
             if value is not None and not 0 < value < math.inf:

@@ -71,7 +71,7 @@ def test_every_method_sends_its_bytes_and_takes_the_time_of_the_link(tmp_path):
     allreduce = 2 * 3 / 4
     assert 0 < sent.pop("powersgd") == sent.pop("powersgd_flat") < allreduce / 2
     expected = {"alone": 0, "ddp": allreduce, "ddp_bf16": allreduce / 2, "one_peer": 1 / 2}
-    expected |= dict.fromkeys(["mean", "hook", "late"], allreduce * FOUR_BITS)
+    expected |= dict.fromkeys(["mean", "hook", "late", "all_late"], allreduce * FOUR_BITS)
     # AdamW's squares travel too, in 36 bytes for 64 values.
     expected["ring"] = 2 + allreduce * 36 / 256
     assert sent == pytest.approx(expected, rel=0.06)
@@ -80,6 +80,11 @@ def test_every_method_sends_its_bytes_and_takes_the_time_of_the_link(tmp_path):
         figures = results[method]
         assert figures["link_ms"][1] == pytest.approx(8 * figures["network_bytes"] / SLOW_GBITS / 1e6)
         assert figures["step_ms"][1] >= 0.9 * figures["link_ms"][1], method
+    assert results["late"]["timed_steps"] == [64, 64]
+    # The share includes the untimed step before each speed.
+    assert results["late"]["late_share"] == pytest.approx(0.48, abs=0.02)
+    assert results["all_late"]["late_share"] == 1
+    assert "1 pass of 8 samples" in out
     assert "NVLink" in out and "0.2 Gbit/s" in out and "D-PSGD, one peer" in out and "Left out: " in out
     assert ("only the bytes mean anything" in out) == ("peak_bytes" not in results["alone"])
     assert Image.open(tmp_path / "steps.png").width > 400
@@ -102,6 +107,17 @@ def test_the_gpus_of_a_node_share_its_link(tmp_path):
 
 
 @pytest.mark.exhaustive
+def test_every_method_sends_once_in_a_step_of_several_passes(tmp_path):
+    _, single = benchmark(tmp_path, "tiny")
+    out, several = benchmark(tmp_path, "tiny", "--passes", "3")
+    assert "3 passes of 8 samples" in out
+    assert {figures["passes"] for figures in several.values()} == {3}
+    assert models_sent(several) == pytest.approx(models_sent(single))
+    assert several["late"]["late_share"] == single["late"]["late_share"]
+    assert several["all_late"]["late_share"] == 1
+
+
+@pytest.mark.exhaustive
 def test_a_task_file_is_timed_with_its_recipe(tmp_path):
     task = tmp_path / "my $task$.py"
     task.write_text(
@@ -113,7 +129,7 @@ def test_a_task_file_is_timed_with_its_recipe(tmp_path):
         "    return Task('mine', data, data, {'linear': lambda: torch.nn.Linear(8, 2)}, 'made up', recipe=recipe)\n"
     )
     _, results = benchmark(tmp_path, task, "--nodes", "2", "--methods", "ddp", "mean", "--plot", tmp_path / "a.png")
-    assert (results["ddp"]["parameters"], results["ddp"]["batch_size"]) == (18, 12)
+    assert [results["ddp"][name] for name in ("parameters", "batch_size", "passes")] == [18, 4, 3]
     assert models_sent(results)["ddp"] == 1
     assert results["mean"]["transfers"] == 2
 
@@ -132,6 +148,7 @@ def test_a_model_that_fails_does_not_hide_the_next_one(tmp_path):
     ("arguments", "message"),
     [
         (["tiny", "--gbits", "100", "nan"], "--gbits must be a positive number, but got nan."),
+        (["tiny", "--passes", "0"], "--passes must be a positive number, but got 0."),
         (["gpt3"], "gpt2"),
         (["tiny", "--nodes", "1"], "Expected 2 to 16,384 GPUs, but got 1 × 1."),
         (["tiny", "--plot", "steps.txt"], "must end in .png"),

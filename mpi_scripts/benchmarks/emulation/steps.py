@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 import time
 import warnings
 from argparse import Namespace
@@ -23,14 +24,19 @@ import hvd_gossip.torch as hvd
 from emulation import workloads
 from emulation.network import Cluster, Group
 from emulation.workloads import Workload
+from hvd_gossip.algorithms.gossip import Delays
 from hvd_gossip.bench import methods
 from hvd_gossip.ddp import Int4State, int4_hook
+from hvd_gossip.mean_gradients.edits import CHECKED_EVERY
 from hvd_gossip.mean_gradients.payoff import MEASURED_STEP
 from hvd_gossip.utils import accelerator
 
 WARMUP_STEPS = MEASURED_STEP + 2
 """The first steps compile kernels and run more checks, and then the hook measures its link."""
 PROFILED_STEPS = 4
+USUAL_STEPS = ("B" * 8 + "".join("L" * run + "B" for run in (1, 2, 4, 7, 11, 6))).ljust(CHECKED_EVERY, "B")
+"""Blocking and late steps, of which 48% are late, as in the median of the studies. The runs grow as `Delays` lets them,
+until one is cut short and a pause follows."""
 Figures = dict[str, Any]
 WAITS = ("cudaStreamSynchronize", "cudaEventSynchronize", "cudaDeviceSynchronize")
 
@@ -66,8 +72,21 @@ def ours(cluster: Cluster, workload: Workload, **options: Any) -> methods.Traini
     hvd.init()
     options |= {"transport": "nccl", "backward_passes_per_step": workload.passes}
     training = methods.gossip(workload.model, lambda _: workload.optimizer, **options)
-    methods.allow_late_steps(training.optimizer)
     return training._replace(finish=training.optimizer.gossip.engine.wait_for_averages)
+
+
+def gossip(cluster: Cluster, workload: Workload, plan: str) -> methods.Training:
+    """Train by gossip, whose steps repeat a plan. The excess loss cannot decide, because the means are emulated."""
+    count_step = Delays.count_step
+
+    def count_and_plan(delays: Delays, is_late: bool) -> None:
+        count_step(delays, is_late)
+        delays.max_run = sys.maxsize
+        delays.pause = (2 * plan)[delays.steps % len(plan) :].index("L")
+
+    Delays.count_step = count_and_plan
+    Delays.observe = lambda *_: None
+    return ours(cluster, workload, algorithm="gossip")
 
 
 METHODS: dict[str, tuple[str, Callable[[Cluster, Workload], methods.Training]]] = {
@@ -78,8 +97,8 @@ METHODS: dict[str, tuple[str, Callable[[Cluster, Workload], methods.Training]]] 
     "powersgd_flat": ("PowerSGD, one bucket", partial(power_sgd, has_one_bucket=True)),
     "mean": ("4-bit mean", partial(ours, algorithm="auto")),
     "hook": ("4-bit hook", partial(data_parallel, hook=int4_hook, state=Int4State)),
-    # The emulated means would otherwise end the late steps.
-    "late": ("gossip, late steps", partial(ours, algorithm="gossip:tolerance=1e9")),
+    "late": ("gossip, 48% late", partial(gossip, plan=USUAL_STEPS)),
+    "all_late": ("gossip, all late (best case)", partial(gossip, plan="L")),
     "ring": ("gossip on a ring", partial(ours, graph="ring")),
     "one_peer": (
         "D-PSGD, one peer, overlap",
@@ -98,12 +117,18 @@ def step_of(workload: Workload, training: methods.Training, device: torch.device
     scaler = torch.amp.GradScaler(device.type, init_scale=1.0, enabled=workload.precision == "fp16")
     accumulating = getattr(model, "no_sync", nullcontext)
 
+    def run_pass() -> None:
+        loss = workload.loss(model)
+        if workload.passes > 1:
+            loss = loss / workload.passes
+        scaler.scale(loss).backward()
+
     def step() -> None:
         optimizer.zero_grad()
         for _ in range(workload.passes - 1):
             with accumulating():
-                scaler.scale(workload.loss(model)).backward()
-        scaler.scale(workload.loss(model)).backward()
+                run_pass()
+        run_pass()
         if workload.clip_norm:
             scaler.unscale_(optimizer)
             nn.utils.clip_grad_norm_(parameters, workload.clip_norm)
@@ -171,6 +196,7 @@ def measure(model: str, method: str, options: Namespace) -> Figures:
     logging.disable(logging.INFO)
     device = accelerator.current_device()
     workload = workloads.build(model, options.folder, options.batch_size, device)
+    workload = workload._replace(passes=options.passes or workload.passes)
     cluster = Cluster(options.nodes, options.gpus_per_node, device)
     job.become_rank_0(cluster)
     training = METHODS[method][1](cluster, workload)
@@ -183,13 +209,25 @@ def measure(model: str, method: str, options: Namespace) -> Figures:
         torch.cuda.reset_peak_memory_stats()
     traffic = count_traffic(step, period * math.ceil(3 / period), training.finish, cluster)
     shortest = traffic.pop("seconds")
-    figures: Figures = {"step_ms": [], "link_ms": [], **traffic}
+    figures: Figures = {"step_ms": [], "link_ms": [], "timed_steps": [], **traffic}
+    delays = training.optimizer.gossip.feedback if method in ("late", "all_late") else None
+    if delays:
+        # This restarts the count of late steps.
+        delays.summary()
+    if method == "late":
+        # A part of the plan would have another share of late steps.
+        period = len(USUAL_STEPS)
     for gbits in options.gbits:
         cluster.network.gbits = gbits
         link = max(cluster.network.seconds(traffic["network_bytes"]), cluster.nvlink.seconds(traffic["nvlink_bytes"]))
-        count = period * math.ceil(max(1, options.seconds / max(shortest, link)) / period)
+        # Unless that takes too long, the timed steps include one of the periodic checks.
+        count = min(CHECKED_EVERY, options.seconds / max(shortest, link))
+        count = period * math.ceil(count / period)
+        figures["timed_steps"].append(count)
         figures["step_ms"].append(1000 * time_steps(step, count, device))
         figures["link_ms"].append(1000 * link)
+    if delays:
+        figures["late_share"] = delays.summary()["delayed_part"]
     if device.type == "cuda":
         figures["peak_bytes"] = torch.cuda.max_memory_allocated()
         cluster.network.gbits = max(options.gbits)
@@ -200,7 +238,7 @@ def measure(model: str, method: str, options: Namespace) -> Figures:
     if not all(parameter.isfinite().all() for parameter in parameters):
         raise RuntimeError("the parameters are not finite, so the steps may have been skipped")
     figures["parameters"] = sum(parameter.numel() for parameter in parameters)
-    return figures | {"batch_size": workload.batch_size * workload.passes, "precision": workload.precision}
+    return figures | {"batch_size": workload.batch_size, "passes": workload.passes, "precision": workload.precision}
 
 
 def describe_machine() -> Figures:

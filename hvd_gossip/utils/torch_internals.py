@@ -1,7 +1,7 @@
 """Every use of PyTorch's private interfaces, so that a new version of PyTorch has to be checked in one place.
 
-Each function or name here has a test in `tests/unit/test_torch_internals.py`. The only other use is in `profiling.py`,
-which must not import PyTorch.
+Each function or name here has a test in `tests/unit/test_torch_internals.py`, or for NCCL in
+`tests/jobs/test_several_gpus.py`. The only other use is in `profiling.py`, which must not import PyTorch.
 """
 
 from __future__ import annotations
@@ -699,14 +699,18 @@ def is_default_group(group: Any) -> bool:
 # Collectives of torch.distributed
 
 
+def _backends_of_groups() -> dict[Any, set[Any]]:
+    groups = list(dist.distributed_c10d._world.pg_map)
+    # Gloo may serve several devices.
+    return {group: {group._get_backend(device) for device in group._device_types} for group in groups}
+
+
 def count_collectives() -> dict[str, int]:
     """Return how many operations this rank has begun in each of its process groups, by the name of the group."""
     counts: dict[str, int] = {}
-    for group in list(dist.distributed_c10d._world.pg_map):
+    for group, backends in _backends_of_groups().items():
         # Backends of other libraries may not count.
         with suppress(RuntimeError):
-            # Gloo may serve several devices.
-            backends: Any = {group._get_backend(device) for device in group._device_types}
             counts[group.group_name] = sum(backend._get_sequence_number_for_group() for backend in backends)
     return counts
 
@@ -733,15 +737,25 @@ def called_method(frame: FrameType) -> str | None:
     return loads[-1].argval if loads[-1].opname == "LOAD_ATTR" else None
 
 
+def _dump_flight_recorders() -> list[bytes]:
+    """Return the traces of all backends as JSON."""
+    c10d: Any = torch._C._distributed_c10d
+    # The older backend of NCCL records by itself.
+    traces = [c10d._dump_nccl_trace_json()] if hasattr(c10d, "_dump_nccl_trace_json") else []
+    names = {backend.name() for backends in _backends_of_groups().values() for backend in backends}
+    try:
+        return traces + [c10d._dump_fr_trace_json(backend=name) for name in names]
+    except TypeError:
+        # Older releases have one recorder for all other backends.
+        return [*traces, c10d._dump_fr_trace_json()]
+
+
 def unfinished_collectives() -> list[tuple[str, str]]:
     """Return the names of the main thread's unfinished collectives and of their groups, the oldest first.
 
-    This reads PyTorch's flight recorder, so it finds nothing if that is missing or turned off.
+    This reads PyTorch's flight recorders, so it finds nothing if they are turned off.
     """
-    # Gloo and NCCL have separate recorders.
-    names = "_dump_fr_trace_json", "_dump_nccl_trace_json"
-    dumps = [getattr(torch._C._distributed_c10d, name, None) for name in names]
-    entries = [entry for dump in dumps if dump for entry in json.loads(dump()).get("entries", ())]
+    entries = [entry for trace in _dump_flight_recorders() for entry in json.loads(trace).get("entries", ())]
     groups = count_collectives()
     main = str(threading.main_thread().ident)
     unfinished = []
@@ -755,11 +769,17 @@ def unfinished_collectives() -> list[tuple[str, str]]:
 # Process groups that torch.distributed does not know of
 
 
-def create_nccl(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
-    """Return an NCCL backend whose streams have a high priority."""
-    options: Any = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
+def create_nccl(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
+    """Return an NCCL backend that is connected on a GPU, and whose streams have a high priority."""
+    nccl: Any = dist.ProcessGroupNCCL
+    options = nccl.Options(is_high_priority_stream=True)
     options._timeout = timeout
-    return dist.ProcessGroupNCCL(store, rank, size, options)
+    # The backend of PyTorch 2.16 connects at once. Without a device, it would take GPU `rank % device_count`.
+    if nccl is getattr(dist, "ProcessGroupNCCL2", None):
+        return nccl(store, rank, size, options, device)
+    backend = nccl(store, rank, size, options)
+    backend.eager_connect_single_device(device)
+    return backend
 
 
 def create_gloo_on_loopback(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
@@ -790,7 +810,7 @@ def allgather_vector(group: Any, vector: Tensor, own: Tensor) -> Any:
 
 def store_and_timeout(group: Any, device: torch.device) -> tuple[Any, timedelta]:
     """Return the store of a script's process group, and the timeout of its backend for a device."""
-    return dist.distributed_c10d._get_process_group_store(group), group._get_backend(device).options._timeout
+    return group.get_group_store(), group._get_backend(device).options._timeout
 
 
 def start_batch(group: Any, device: torch.device) -> None:

@@ -6,6 +6,9 @@ refuses operations of two NCCL communicators that could run in different orders 
 tests the order of streams, and late ranks: here the host computes at once, so it has to wait for each transfer. Memory
 belongs to the stream that has allocated it, but is never reused. A capture of a CUDA graph restricts all threads. There
 is no cuDNN. The gradients that a custom autograd function receives are on the CPU.
+
+There are several GPUs, and each thread has a current one, which is GPU 0 at first. A process that uses another GPU must
+not also use GPU 0, where it would take memory from the first rank of its node.
 """
 
 import contextlib
@@ -17,7 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import torch
-from pretended_gpu import StrictGroup, check_batches, create_subgroup
+from pretended_gpu import WAIT_AFTER_CLOSING, StrictGroup, check_batches, create_subgroup
 from torch import Tensor
 from torch._C import _functorch
 from torch.overrides import TorchFunctionMode
@@ -30,7 +33,6 @@ from hvd_gossip.utils import accelerator, torch_internals
 from hvd_gossip.utils.timer import Timer, timer
 
 PACKAGE = Path(hvd_gossip.__file__).parent
-GPUS = 16
 CPU = torch.device("cpu")
 READS = {"item", "tolist", "equal", "allclose", "nonzero", "masked_select", "unique", "to_sparse"}
 READS |= {"__bool__", "__float__", "__int__", "__index__", "__complex__", "__format__", "__repr__"}
@@ -85,6 +87,14 @@ def streams_of(tensor):
     return vars(storage_of(tensor)).setdefault("pretended_streams", [])
 
 
+def calling_line():
+    """Return the innermost line of the package that this thread runs."""
+    frame = sys._getframe()
+    while frame and not frame.f_code.co_filename.startswith(f"{PACKAGE}/"):
+        frame = frame.f_back
+    return f"{Path(frame.f_code.co_filename).relative_to(PACKAGE)}:{frame.f_lineno}" if frame else "script"
+
+
 class Event:
     """A place in the work of the device, which has all its streams in one queue."""
 
@@ -101,6 +111,7 @@ class Event:
         return self
 
     def query(self):
+        self._cuda.use()
         self._cuda.check_unsafe_call("a query of an event")
         return not self._cuda.is_behind or self._number <= self._cuda.completed
 
@@ -118,8 +129,9 @@ class Event:
 class Stream:
     """Knows how many operations of each NCCL communicator have ended before its next work begins."""
 
-    def __init__(self, cuda):
+    def __init__(self, cuda, device=None):
         self._cuda = cuda
+        self.device = device and cuda.use(device)
         self.behind = Counter()
 
     def record_event(self):
@@ -139,6 +151,8 @@ class Cuda:
         architectures: what PyTorch says that it was built for.
         has_kernels: whether PyTorch can compute on the GPU.
         is_available: whether PyTorch sees the GPU.
+        count: the number of GPUs.
+        used: for the number of each GPU that has a context, the line and the thread that have created it.
         memory: the bytes that the GPU says it has.
         waits: how often the host has waited for the GPU, by the line of the package and the reason.
         is_behind: whether events are reached only by a wait, or when a test sets `completed`.
@@ -157,6 +171,8 @@ class Cuda:
         self.architectures = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120"]
         self.has_kernels = True
         self.is_available = True
+        self.count = 16
+        self.used = {}
         self.memory = 40 * 2**30
         self.waits = Counter()
         self.is_behind = False
@@ -187,6 +203,7 @@ class Cuda:
         return bool(capture) and (capture.thread, capture.stream) == (threading.current_thread(), self.current_stream())
 
     def switch_capture_mode(self, mode):
+        self.use()
         before = getattr(self._thread, "capture_mode", 0)
         self._thread.capture_mode = mode.value
         mode.value = before
@@ -204,17 +221,14 @@ class Cuda:
         """Note that the host waits for the GPU: for all of its work, or up to an event."""
         assert not self.is_current_stream_capturing(), "a wait during the capture of a CUDA graph"
         self.check_unsafe_call(f"a wait ({reason})")
-        frame = sys._getframe()
-        while frame and not frame.f_code.co_filename.startswith(f"{PACKAGE}/"):
-            frame = frame.f_back
-        line = f"{Path(frame.f_code.co_filename).relative_to(PACKAGE)}:{frame.f_lineno}" if frame else "script"
-        self.waits[f"{line} {reason}"] += 1
+        self.waits[f"{calling_line()} {reason}"] += 1
         self.completed = until or self.enqueued
         if until is None:
             self.ended |= self.current_stream().behind
 
     def synchronize(self, device=None):
         assert not self._capture, "a wait for all streams during the capture of a CUDA graph"
+        self.use(device)
         self.wait("synchronize")
         self.ended |= Counter(number for number, _ in self.launches)
 
@@ -237,11 +251,17 @@ class Cuda:
     @contextlib.contextmanager
     def stream(self, stream):
         before = self.current_stream()
+        device = self.current_device()
         self._thread.stream = stream
+        if stream.device:
+            self.set_device(stream.device)
         try:
             yield
         finally:
             self._thread.stream = before
+            # Unlike `torch.cuda.device`, this creates a context on the earlier GPU.
+            if stream.device:
+                self.set_device(device)
 
     @contextlib.contextmanager
     def device(self, device):
@@ -250,13 +270,24 @@ class Cuda:
         try:
             yield
         finally:
-            self.set_device(before)
+            self._thread.index = before
 
     def current_device(self):
         return getattr(self._thread, "index", 0)
 
     def set_device(self, device):
-        self._thread.index = self.resolve(device).index
+        self._thread.index = self.use(device).index
+
+    def use(self, device=None):
+        """Create a context on a GPU, by default on the current one, and return the GPU."""
+        device = self.resolve("cuda" if device is None else device)
+        if device.index not in self.used:
+            assert device.index < self.count, f"{device} does not exist"
+            self.used[device.index] = f"{calling_line()} in {threading.current_thread().name}"
+        return device
+
+    def check_contexts(self):
+        assert 0 not in self.used or len(self.used) == 1, f"GPU 0 was used beside another one: {self.used}"
 
     def resolve(self, device):
         """Return a device with its number."""
@@ -270,7 +301,7 @@ class Cuda:
         """Return what replaces the functions of `torch.cuda`."""
         return {
             "is_available": lambda: self.is_available,
-            "device_count": lambda: GPUS,
+            "device_count": lambda: self.count,
             "current_device": self.current_device,
             "set_device": self.set_device,
             "get_device_capability": lambda device=None: self.capability,
@@ -279,7 +310,7 @@ class Cuda:
             "get_device_name": lambda device: "pretended",
             "get_device_properties": self.properties,
             "Event": lambda enable_timing=False: Event(self, enable_timing),
-            "Stream": lambda device, priority: Stream(self),
+            "Stream": lambda device, priority: Stream(self, device),
             "current_stream": self.current_stream,
             "stream": self.stream,
             "device": self.device,
@@ -321,6 +352,8 @@ class DeviceRules(TorchFunctionMode):
         return self._place(result, device_of(args[0]) if name in ("view_as", "expand_as") else device)
 
     def _place(self, result, device):
+        if device.type == "cuda":
+            self._cuda.use(device)
         return place(result, device, self._cuda.current_stream())
 
     def _move(self, name, tensor, *args, copy=False, **kwargs):
@@ -457,6 +490,7 @@ class Nccl(StrictGroup):
         behind = self._cuda.launch(self)
 
         def wait():
+            assert self.is_open, WAIT_AFTER_CLOSING
             for work in works:
                 work.wait()
             self._cuda.current_stream().behind |= behind
@@ -529,6 +563,8 @@ def pretended_cuda(monkeypatch):
         patch.setattr(torch.autograd, "_engine_run_backward", with_rules(run_backward))
         with DeviceRules(cuda):
             yield cuda
+    # An error at the first use might be raised in another thread, or on one rank in a collective.
+    cuda.check_contexts()
 
 
 def check_groups(world, cuda):

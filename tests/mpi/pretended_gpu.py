@@ -20,6 +20,7 @@ from hvd_gossip.compression import few_bits
 from hvd_gossip.mixing.kernels import compiled_mean, updates
 from hvd_gossip.utils import accelerator, timer
 
+WAIT_AFTER_CLOSING = "a wait for the work of a closed communicator, whose memory PyTorch has freed"
 _lock = threading.RLock()
 
 
@@ -322,12 +323,18 @@ def create_subgroup(subgroups, members, store, timeout):
     store.set(str(members.index(subgroups.parent.rank())), str(subgroups.parent.rank()))
     assert tuple(int(store.get(str(place))) for place in range(len(members))) == members
     parent = subgroups.parent
+    # The communicator has to be on the device of its parent, whose rules it follows.
+    parent.check(torch.empty(0, device=subgroups._device))
     parent.subgroups.append(members)
 
     def run(name, *arguments):
         assert members in parent.subgroups, "a closed communicator"
         parent.operations[members, name] += 1
-        return getattr(parent, name)(*arguments, members=members)
+        return SimpleNamespace(wait=partial(wait, getattr(parent, name)(*arguments, members=members)))
+
+    def wait(work):
+        assert members in parent.subgroups, WAIT_AFTER_CLOSING
+        work.wait()
 
     names = ("alltoall", "allgather", "reduce_scatter", "_allgather_base", "_reduce_scatter_base")
     methods = {name: partial(run, name) for name in names}

@@ -582,7 +582,7 @@ def test_unfinished_collectives(mesh, monkeypatch, change, is_found):
     entry = json.loads(c10d._dump_fr_trace_json())["entries"][-1]
     assert "retired" in entry
     trace = json.dumps({"entries": [entry | {"retired": False} | change]})
-    monkeypatch.setattr(c10d, "_dump_fr_trace_json", lambda: b"{}")
+    monkeypatch.setattr(c10d, "_dump_fr_trace_json", lambda **_: b"{}")
     monkeypatch.setattr(c10d, "_dump_nccl_trace_json", lambda: trace, raising=False)
     assert internals.unfinished_collectives() == [("all_reduce", dist.group.WORLD.group_name)] * is_found
 
@@ -602,11 +602,6 @@ def test_batches_reach_the_backend(function):
     # Only NCCL runs batches. A group without a backend shows that the method exists and takes a device.
     with pytest.raises(RuntimeError, match="backend"):
         function(dist.ProcessGroup(0, 1), torch.device("cpu"))
-
-
-@pytest.mark.skipif(not (dist.is_nccl_available() and torch.cuda.is_available()), reason="NCCL needs a GPU")
-def test_create_nccl():
-    assert internals.create_nccl(dist.HashStore(), 0, 1, TIMEOUT).options._timeout == TIMEOUT
 
 
 @pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="only builds for GPUs have streams")

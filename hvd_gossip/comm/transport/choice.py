@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -179,10 +178,7 @@ class TransportChoice:
             if place.lacks_nccl:
                 return f"rank {rank} cannot use NCCL: {place.lacks_nccl}"
         located = zip(self._world.node_of, places, strict=True)
-        users = Counter((place.host or node, place.devices) for node, place in located)
-        if (most := max(users.values())) > 1:
-            return f"{most} ranks share a GPU, which NCCL does not allow; start one rank per GPU"
-        return None
+        return torch_group.find_shared_gpu((place.host or node, place.devices) for node, place in located)
 
     def pool(self, schedule: Schedule, replica: int) -> Callable[[int], int]:
         """Return whose graph each round takes, since a random schedule may have to begin again; all ranks call this.

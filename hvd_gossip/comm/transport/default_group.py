@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import psutil
 import torch
@@ -13,7 +13,8 @@ import torch.distributed as dist
 
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.torch_group import keep_launch_order
+from hvd_gossip.comm.transport.torch_group import find_shared_gpu, keep_launch_order, nccl_host
+from hvd_gossip.utils import accelerator
 
 __all__ = ["BACKENDS", "choose_device", "connecting_on_demand", "start_default_group"]
 
@@ -45,12 +46,19 @@ def choose_device(world: World, device_type: str | None) -> str:
 def start_default_group(world: World, backend: str) -> tuple[str, int] | None:
     """Start torch.distributed on all ranks and return the address of its store, unless it is running.
 
+    NCCL is bound to the current GPU, and so are the groups and device meshes that are created later.
+
     Raises:
-        ValueError: on every rank, when the nodes have no address at which they can reach each other.
+        ValueError: on every rank, when the nodes have no address at which they can reach each other, when ranks share
+            a GPU, or when the running group is bound to another one.
     """
+    device = accelerator.current_device() if "nccl" in backend else None
     world.check_same("whether torch.distributed is initialized", dist.is_initialized())
     if dist.is_initialized():
+        world.run_collectively(lambda: check_bound_to(device))
         return None
+    if device:
+        check_not_shared(world, device)
     keep_launch_order()
     is_one_machine = not world.spans_machines
     host = "127.0.0.1" if is_one_machine else world.run_collectively(own_address)
@@ -69,24 +77,52 @@ def start_default_group(world: World, backend: str) -> tuple[str, int] | None:
     if is_one_machine:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     store = store or dist.TCPStore(host, port, is_master=False)
-    dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)
+    # From PyTorch 2.16 on, NCCL connects at once on the GPU that this variable names. `device_id` would do that too,
+    # but lets the older backend split its group for a mesh, which crashes if that group was not the process's first.
+    with setting("LOCAL_RANK", str(device.index)) if device else nullcontext():
+        dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)
     return host, port
 
 
+def check_bound_to(device: torch.device | None) -> None:
+    """Refuse a default group that cannot carry the tensors of this rank's GPU."""
+    bound = dist.group.WORLD and dist.group.WORLD.bound_device_id
+    if device and bound and bound != device:
+        raise ValueError(
+            f"torch.distributed is bound to {bound}, but this rank's GPU is {device}. Start it with "
+            "hvd.init_process_group(), or pass that GPU to init_process_group as device_id."
+        )
+
+
+def check_not_shared(world: World, device: torch.device) -> None:
+    """Refuse ranks that share a GPU, on all ranks together."""
+    gpu = accelerator.identify(device) if world.local_size > 1 else None
+    seats = world.allgather((nccl_host() or world.node_of[world.rank], gpu))
+    if reason := find_shared_gpu(seats):
+        raise collective_error(f"{reason}, or pass device_type='cpu'.")
+
+
 @contextmanager
-def connecting_on_demand() -> Iterator[None]:
+def setting(variable: str, value: str) -> Iterator[None]:
+    """Give an environment variable a value inside."""
+    earlier = os.environ.get(variable)
+    os.environ[variable] = value
+    try:
+        yield
+    finally:
+        if earlier is None:
+            del os.environ[variable]
+        else:
+            os.environ[variable] = earlier
+
+
+def connecting_on_demand() -> AbstractContextManager[None]:
     """Let the Gloo groups that are created inside connect two ranks only when they first exchange something.
 
     Otherwise each rank opens a socket to every other one.
     """
-    is_set = LAZY_GLOO in os.environ
-    os.environ.setdefault(LAZY_GLOO, "1")
-    try:
-        yield
-    finally:
-        # The transport "gloo" needs its connections at once, because its store is shared only while it starts.
-        if not is_set:
-            del os.environ[LAZY_GLOO]
+    # The transport "gloo" needs its connections at once, because its store is shared only while it starts.
+    return setting(LAZY_GLOO, os.environ.get(LAZY_GLOO, "1"))
 
 
 def own_address() -> str:

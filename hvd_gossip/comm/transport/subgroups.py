@@ -23,11 +23,9 @@ type Members = tuple[int, ...]
 
 
 def connect_nccl(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
-    """Return a connected process group that torch.distributed does not know of."""
+    """Return a process group that is connected on a GPU, and that torch.distributed does not know of."""
     group = dist.ProcessGroup(store, rank, size)
-    backend = create_nccl(store, rank, size, timeout)
-    register_backend(group, "nccl", device, backend)
-    backend.eager_connect_single_device(device)
+    register_backend(group, "nccl", device, create_nccl(store, rank, size, device, timeout))
     return group
 
 

@@ -20,7 +20,7 @@ import os
 import threading
 import time
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -53,6 +53,7 @@ __all__ = [
     "TorchGroup",
     "as_bytes",
     "connect_gloo",
+    "find_shared_gpu",
     "has_groups",
     "has_launch_order",
     "is_only_group",
@@ -111,6 +112,12 @@ def has_launch_order() -> bool:
 def nccl_host() -> str | None:
     """Return the host that NCCL is told to assume, if any. Ranks with different ones may share a GPU."""
     return os.environ.get("NCCL_HOSTID")
+
+
+def find_shared_gpu(seats: Iterable[Hashable]) -> str | None:
+    """Return why NCCL would refuse ranks, each of which is given by its host and its GPU, or None."""
+    most = max(Counter(seats).values())
+    return f"{most} ranks share a GPU, which NCCL does not allow; start one rank per GPU" if most > 1 else None
 
 
 def missing_support(backend: str) -> str | None:

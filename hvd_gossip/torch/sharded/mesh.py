@@ -54,10 +54,10 @@ def init_device_mesh(shard_size: int | None = None, device_type: str | None = No
     Args:
         shard_size: The number of consecutive ranks that share one replica. By default, each node has one replica.
         device_type: "cuda" or "cpu". The default is "cuda" if it is available. With "cuda", the GPU whose number is
-            `local_rank()` becomes the current device, unless the rank sees only one.
+            `local_rank()` becomes the current device, unless the rank sees only one. NCCL is bound to it.
 
     Raises:
-        ValueError: On every rank, if `shard_size` does not divide the number of ranks.
+        ValueError: On every rank, if `shard_size` does not divide the number of ranks, or as in `init_process_group`.
     """
     ranks = world.current()
     device_type = choose_device(ranks, device_type)

@@ -24,7 +24,8 @@ def init_process_group(device_type: str | None = None) -> None:
 
     Args:
         device_type: "cuda" for NCCL or "cpu" for Gloo. The default is "cuda" if it is available. With "cuda", the GPU
-            whose number is `local_rank()` becomes the current device, unless the rank sees only one. NCCL is bound to it.
+            whose number is `local_rank()` becomes the current device, unless the rank sees only one. NCCL is bound to
+            it.
 
     Raises:
         ValueError: On every rank, if `device_type` is invalid, unavailable or differs between ranks, if ranks would

@@ -775,7 +775,7 @@ def create_nccl(store: Any, rank: int, size: int, device: torch.device, timeout:
     options = nccl.Options(is_high_priority_stream=True)
     options._timeout = timeout
     # The backend of PyTorch 2.16 connects at once. Without a device, it would take GPU `rank % device_count`.
-    if nccl is getattr(dist, "ProcessGroupNCCL2", None):
+    if nccl.__name__ == "ProcessGroupNCCL2":
         return nccl(store, rank, size, options, device)
     backend = nccl(store, rank, size, options)
     backend.eager_connect_single_device(device)

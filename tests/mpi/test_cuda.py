@@ -409,6 +409,8 @@ def test_the_doctor_names_the_rank_whose_gpu_has_no_kernels(here, cuda):
         cuda.has_kernels = False
     (line,) = [line for line in doctor.report(doctor.Facts()).splitlines() if "has no kernels" in line]
     assert line.endswith(f"(ranks {here.size - 1})") == (here.size > 1)
+    # The doctor tries every GPU that PyTorch was not built for.
+    cuda.used.clear()
 
 
 def test_one_rank_warns_that_bfloat16_runs_an_lstm_in_float16(here, cuda, folder):

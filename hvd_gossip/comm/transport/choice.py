@@ -130,11 +130,12 @@ class TransportChoice:
             logger.info(f"transport auto is {self.text}")
 
     def _place(self, buffers: Buffers) -> Place:
-        """Return where this rank's parameters lie, and make their GPU the current one before any message."""
+        """Return where this rank's parameters lie, and make one of their GPUs the current one before any message."""
         devices = list(dict.fromkeys(buffer.device for buffer in buffers))
         is_on_gpu = len(devices) == 1 and accelerator.has_streams(buffers[0])
-        if is_on_gpu:
-            accelerator.use(devices[0])
+        gpus = [device for device in devices if device.type == "cuda"]
+        if gpus and accelerator.current_device() not in gpus:
+            accelerator.use(gpus[0])
         # "auto" relies on nothing that it has not tried, unless the user vouches for it.
         may_be_direct = is_on_gpu and (self._requested == "mpi" or staging.VARIABLE in os.environ)
         return Place(

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import re
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import Any
+
+from hvd_gossip.utils.triton_signal import has_native_handler, keep_from_triton
 
 __all__ = [
     "STOP_SIGNALS",
@@ -21,7 +20,6 @@ __all__ = [
     "handle_pending",
     "handled_by_package",
     "handling",
-    "keeping_stop_handler",
     "relay_stop_requests",
     "shielding_children",
 ]
@@ -29,8 +27,6 @@ __all__ = [
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 """What schedulers send before they end or preempt a job, and Ctrl-C."""
 MAX_STEPS_PER_VOTE = 64
-SIGACTION_BYTES = 256
-"""More than any C library needs for a `struct sigaction`."""
 
 _replaced: list[tuple[Callable[..., None], dict[signal.Signals, Any]]] = []
 """Our handlers, each with those that it has replaced."""
@@ -59,6 +55,7 @@ class StopSignal:
         is_ignored = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
         numbers = [number for number in STOP_SIGNALS if number != signal.SIGINT or not is_ignored]
         self._handlers.enter_context(handling(numbers, self._note))
+        keep_from_triton()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         return self
 
@@ -93,7 +90,6 @@ class VoteSchedule:
 
     def restart(self, slowest: int) -> None:
         """Schedule the next vote from the milliseconds per step of the slowest process, or 0 if they are unknown."""
-        reclaim_stop_handler()
         self._steps = 0
         self._start = time.monotonic()
         self._interval = min(MAX_STEPS_PER_VOTE, 1000 // slowest) if slowest else 1
@@ -122,43 +118,16 @@ def handled_by_package() -> set[int | signal.Signals]:
     return {number for handler, earlier in _replaced for number in earlier if signal.getsignal(number) is handler}
 
 
-@contextmanager
-def keeping_stop_handler() -> Iterator[None]:
-    """Restore the handler of SIGUSR1 afterwards, whoever has installed it. Any thread may do this.
-
-    When Triton compiles its first kernel, LLVM installs a handler that ignores this signal. Python does not notice.
-    """
-    sigaction = ctypes.CDLL(None).sigaction
-    earlier = ctypes.create_string_buffer(SIGACTION_BYTES)
-    sigaction(signal.SIGUSR1, None, earlier)
-    try:
-        yield
-    finally:
-        sigaction(signal.SIGUSR1, earlier, None)
-
-
-def reclaim_stop_handler() -> None:
-    """Install our handler of SIGUSR1 again, in case the script's own use of Triton, as by `torch.compile`, took it."""
-    if threading.current_thread() is threading.main_thread() and signal.SIGUSR1 in handled_by_package():
-        signal.signal(signal.SIGUSR1, signal.getsignal(signal.SIGUSR1))
-
-
 def relay_stop_requests() -> None:
     """Pass SIGUSR1 on to the script's handler of SIGTERM, or else of SIGINT, unless it has one for SIGUSR1.
 
     `hvd-gossip launch` and the job scripts send SIGUSR1 in place of these two, on which mpirun would kill the ranks.
     """
-    if threading.current_thread() is threading.main_thread() and _has_default_action(signal.SIGUSR1):
-        signal.signal(signal.SIGUSR1, _Relay())
-
-
-def _has_default_action(number: int) -> bool:
     # Python does not know of handlers that are written in C, such as those of `faulthandler.register`.
-    with suppress(OSError):
-        caught = re.search(r"SigCgt:\s*(\w+)", Path("/proc/self/status").read_text(errors="replace"))
-        if caught and int(caught[1], 16) & (1 << (number - 1)):
-            return False
-    return signal.getsignal(number) == signal.SIG_DFL
+    if threading.current_thread() is threading.main_thread() and not has_native_handler():
+        # Triton may have replaced a handler that Python still knows of.
+        signal.signal(signal.SIGUSR1, signal.getsignal(signal.SIGUSR1) or _Relay())
+    keep_from_triton()
 
 
 class _Relay:

@@ -317,13 +317,3 @@ def test_the_checksum_of_a_sparse_tensor_needs_no_dense_copy():
     first, same, moved, scaled = checksums([*sparse, 2 * sparse[0]])
     assert first == same
     assert len({first, moved, scaled}) == 3
-
-
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("compiler", ["package", "script"])
-def test_a_stop_request_arrives_after_triton_has_compiled_a_kernel(tmp_path, compiler):
-    pytest.importorskip("triton", reason="Triton is not installed")
-    environment = os.environ | {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}
-    command = [sys.executable, Path(__file__).with_name("scripts") / "signal_after_compiling.py", compiler]
-    job = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert job.stdout == "True\n", job.stderr

@@ -27,7 +27,6 @@ from hvd_gossip.mixing.kernels.tensor_lists import CACHE_SIZE, Column, Forms, Ma
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
 from hvd_gossip.utils.private_files import is_private
-from hvd_gossip.utils.signals import keeping_stop_handler
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
@@ -142,7 +141,7 @@ class Kernels:
     def _try_out(self, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
         self._on_trial.add((device, dtype))
         try:
-            with local_cache(), keeping_stop_handler():
+            with local_cache():
                 module = import_module(self._module)
                 found = [result.cpu() for result in self._example(device, dtype)]
             if not all(map(torch.equal, found, self._example(torch.device("cpu"), dtype))):

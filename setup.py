@@ -67,6 +67,8 @@ FATAL_ERRORS = Extension(
     libraries=["dl", "pthread"],
     optional=True,
 )
+# Data loader workers survive a scheduler's SIGTERM; without a compiler they block it, as their subprocesses then do.
+SENDER_FILTER = Extension("hvd_gossip.utils._sender_filter", ["hvd_gossip/utils/sender_filter.c"], optional=True)
 # Keeps Open MPI's daemons alive when new ranks join on several hosts.
 GUARD = Extension("hvd_gossip.cli._daemon_guard", ["hvd_gossip/cli/daemon_guard.c"], libraries=["dl"], optional=True)
 
@@ -100,6 +102,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, *BLOCK_KERNELS, PERMUTATION, CROPS, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, *BLOCK_KERNELS, PERMUTATION, CROPS, FLAGS, PAIRWISE, FATAL_ERRORS, SENDER_FILTER, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

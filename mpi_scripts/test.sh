@@ -41,7 +41,8 @@ bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # shellcheck disable=SC1091
 . "$here/env.sh"
 # Some tests train with these frameworks, and are skipped without them.
-[ "$parts" = quick ] || pip install -qq --disable-pip-version-check accelerate datasets lightning transformers &
+[ "$parts" = quick ] ||
+  pip install -qq --disable-pip-version-check accelerate datasets lightning torchdata transformers &
 # timm imports torchvision, whose wheel may not fit this build of PyTorch, and would then break transformers. Both go
 # into a folder that only the tests of timm use.
 [ "$parts" = quick ] || [ -d "$VIRTUAL_ENV/vision/timm" ] ||

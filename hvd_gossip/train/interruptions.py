@@ -19,7 +19,7 @@ from hvd_gossip.membership import link
 from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.train.process_group import ProcessGroup
-from hvd_gossip.utils.child_signals import follow_parent
+from hvd_gossip.utils import child_signals
 from hvd_gossip.utils.signals import STOP_SIGNALS, StopSignal, VoteSchedule
 
 __all__ = [
@@ -82,7 +82,7 @@ def start_shielded_server() -> None:
 def shield_worker(worker: int) -> None:
     """Let the worker of a data loader end when its rank has ended or terminates it, whatever others signal."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    follow_parent()
+    child_signals.shield_worker(STOP_SIGNALS)
 
 
 def tell_past_launcher(text: str) -> None:

@@ -1,15 +1,19 @@
 """Our signal handlers do not keep forked children alive, and leave those of a script in force."""
 
 import multiprocessing
+import os
 import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
+from torch.utils.data import DataLoader, Dataset
 
 from hvd_gossip.membership import link
 from hvd_gossip.torch.elastic.running import noting_preemption
+from hvd_gossip.train.backends.loading import loader_options
 from hvd_gossip.train.interruptions import Interruptions
 
 
@@ -50,3 +54,29 @@ def test_sigusr1_goes_to_the_handler_that_a_script_has(before, after, status):
     lines = [imports, before, "signals.relay_stop_requests()", after, "signal.raise_signal(signal.SIGUSR1)"]
     done = subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, check=False)
     assert done.returncode == status, done.stderr
+
+
+@pytest.mark.parametrize("case", ["relay", "relay_after_compiling", "stop_signal", "faulthandler"])
+def test_sigusr1_arrives_after_triton_has_compiled_a_kernel(tmp_path, case):
+    pytest.importorskip("triton", reason="Triton is not installed")
+    environment = os.environ | {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}
+    command = [sys.executable, Path(__file__).with_name("scripts") / "signal_after_compiling.py", case]
+    job = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=200)
+    assert job.stdout == "True\n", job.stderr
+
+
+class Decoded(Dataset):
+    """Each item starts a program, and returns its status after a signal."""
+
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, index):
+        with subprocess.Popen(["sleep", "5"]) as decoder:
+            decoder.send_signal([signal.SIGTERM, signal.SIGINT][index])
+        return decoder.returncode
+
+
+def test_a_program_that_a_worker_of_the_trainer_starts_can_be_ended():
+    options = loader_options(1, seed=0, rank=0) | {"collate_fn": None, "persistent_workers": False}
+    assert list(DataLoader(Decoded(), batch_size=None, **options)) == [-signal.SIGTERM, -signal.SIGINT]

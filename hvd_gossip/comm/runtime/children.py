@@ -95,7 +95,7 @@ def _with_inheritance(start: Callable[[BaseProcess], None]) -> Callable[[BasePro
     def start_child(process: BaseProcess) -> None:
         attributes = vars(process)
         own_run = attributes.pop("run", None)
-        run = partial(_run_child, _publish(), ChildSignals(process), own_run or process.run)
+        run = partial(_run_child, _publish(), ChildSignals(), own_run or process.run)
         # As the first attribute, it is unpickled before the arguments of the process.
         process.__dict__ = {"run": run, **attributes}
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)

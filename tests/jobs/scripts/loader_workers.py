@@ -1,5 +1,6 @@
 """Starts children by the given method, with `hvd.init` at the top level, which some of them run again."""
 
+import importlib.util
 import multiprocessing
 import os
 import signal
@@ -32,8 +33,17 @@ class Numbers(IterableDataset):
 
     def __iter__(self):
         assert hvd.is_initialized() and hvd.is_homogeneous() and self.unpickled == numbers()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            with subprocess.Popen(["sleep", "5"]) as decoder:
+                decoder.send_signal(number)
+            assert decoder.returncode == -number
+        assert os.environ["INITIALIZED"] == "0"
         while True:
             yield numbers()
+
+
+def initialize(worker):
+    os.environ["INITIALIZED"] = str(worker)
 
 
 def run_child(method, connection):
@@ -76,8 +86,16 @@ def check_child(method):
     assert child.exitcode == -signal.SIGTERM
 
 
-def check_worker(method):
-    batches = iter(DataLoader(Numbers(), batch_size=None, num_workers=1, multiprocessing_context=method))
+def check_pool(method):
+    with multiprocessing.get_context(method).Pool(1) as pool:
+        pid = pool.apply(os.getpid)
+        subprocess.run(f"kill -TERM {pid}", shell=True, check=True)
+        assert pool.apply_async(os.getpid).get(60) == pid
+
+
+def check_worker(method, kind=DataLoader):
+    options = {"num_workers": 1, "multiprocessing_context": method, "worker_init_fn": initialize}
+    batches = iter(kind(Numbers(), batch_size=None, **options))
     # The signals come while the worker starts, and again while it reads.
     for _ in range(2):
         pids = " ".join(str(process.pid) for process in psutil.Process().children(recursive=True))
@@ -90,7 +108,13 @@ def check_worker(method):
 if __name__ == "__main__":
     if RANK_AT_IMPORT == 1:
         check_child(sys.argv[1])
-        check_worker(sys.argv[1])
+        check_pool(sys.argv[1])
+        if importlib.util.find_spec("torchdata"):
+            from torchdata.stateful_dataloader import StatefulDataLoader
+
+            check_worker(sys.argv[1], StatefulDataLoader)
+        else:
+            check_worker(sys.argv[1])
     # The fork server stays, but the numbers change.
     hvd.shutdown()
     hvd.init([0])

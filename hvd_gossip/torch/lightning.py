@@ -35,6 +35,7 @@ from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.framework_runs import RunPlan, begin_epoch, begin_run, distribute
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.torch.lightning_stop import RaiseLast, StopRequest
 from hvd_gossip.torch.sharded.whole_states import gather_checkpoint, mesh_of, shard_model_state, shard_optimizer_state
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.torch_internals import has_unscaled, set_handles_scaling
@@ -94,6 +95,7 @@ class GossipCallback(Callback):
     def __init__(self) -> None:
         self._has_to_join = False
         self._metrics = MetricSync()
+        self.stop = StopRequest()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         check_resuming(trainer)
@@ -111,13 +113,15 @@ class GossipCallback(Callback):
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self._metrics.is_paused = self._metrics.may_be_uneven
+        self.stop.before_training_batch(trainer)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         # Validation comes before the end of the epoch, and needs all ranks.
         has_all_steps = 0 <= trainer.max_steps <= trainer.global_step
-        if trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches or has_all_steps:
+        is_last = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches or has_all_steps
+        if is_last or self.stop.after_training_batch(trainer):
             self._join(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -129,7 +133,7 @@ class GossipCallback(Callback):
         if not self._has_to_join:
             return
         self._has_to_join = False
-        hvd.join()
+        self.stop.join(trainer)
         for optimizer in trainer.optimizers:
             if isinstance(optimizer, GossipOptimizer) and optimizer.gossip.algorithm.centralized:
                 catch_up(optimizer)
@@ -139,10 +143,17 @@ class GossipCallback(Callback):
         cancel_exchanges()
         merge_moving_averages(trainer)
         self._metrics.connect(pl_module)
+        self.stop.begin_evaluation()
 
     on_test_start = on_predict_start = on_validation_start
 
+    def on_validation_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        self.stop.after_evaluation_batch(trainer)
+
+    on_test_batch_end = on_validation_batch_end
+
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.stop.end_evaluation(trainer)
         # The module may have created its metrics when the epoch began.
         self._metrics.connect(pl_module)
 
@@ -279,12 +290,12 @@ class GossipStrategy(ParallelStrategy):
         self.model.to(self.root_device)
 
     def setup(self, trainer: Trainer) -> None:
-        """Prepare the model and its optimizers, and put the strategy's callback in front of the others."""
+        """Prepare the model and its optimizers, and put the strategy's callbacks around the others."""
         callbacks: list[Callback] = vars(trainer)["callbacks"]
-        if not any(isinstance(callback, GossipCallback) for callback in callbacks):
-            callbacks.insert(0, GossipCallback())
-        # If the script has started torch.distributed, this would make all ranks wait for rank 0 before every batch.
-        vars(trainer.fit_loop.epoch_loop)["_broadcast_sigterm_tensor"] = do_nothing
+        first = next((callback for callback in callbacks if isinstance(callback, GossipCallback)), GossipCallback())
+        others = [callback for callback in callbacks if not isinstance(callback, GossipCallback | RaiseLast)]
+        callbacks[:] = [first, *others, RaiseLast()]
+        first.stop.take_over(trainer)
         super().setup(trainer)
 
     @property
@@ -511,7 +522,3 @@ def refuse_unknown_optimizer(trainer: Trainer, optimizer: torch.optim.Optimizer,
                 f"{type(optimizer).__name__} trains {names[id(parameter)]}, but GossipStrategy cannot average an "
                 "optimizer that Lightning does not know. Return it from configure_optimizers."
             )
-
-
-def do_nothing() -> None:
-    """Replace a method of an object that has to stay picklable."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 
 import torch
@@ -15,7 +16,7 @@ from hvd_gossip.torch.collective_ops.submission import synchronize
 from hvd_gossip.torch.engine.registry import has_own_pace
 from hvd_gossip.utils.signals import StopSignal, VoteSchedule, handle_pending, shielding_children
 
-__all__ = ["should_stop"]
+__all__ = ["StopVotes", "should_stop"]
 
 _votes: dict[world.World, StopVotes] = {}
 
@@ -48,7 +49,9 @@ def should_stop() -> bool:
     ranks = world.current()
     if ranks not in _votes:
         cleanups = ExitStack()
-        _votes[ranks] = StopVotes(cleanups.enter_context(StopSignal()))
+        signal = cleanups.enter_context(StopSignal())
+        _votes[ranks] = StopVotes(lambda: signal.received is not None, "should_stop")
+        coordinator_of(global_process_set).before_join = _votes[ranks].leave
         cleanups.enter_context(shielding_children())
         cleanups.callback(_votes.pop, ranks)
         ranks.register_cleanup(cleanups.close)
@@ -59,15 +62,19 @@ class StopVotes:
     """Votes by `allreduce_async`, which also works without ranks that have joined or died.
 
     A vote is read when the next one is due, so that it delays a step only if a rank is that far behind.
+
+    Args:
+        has_signal: Returns whether this rank has been asked to stop.
+        name: The name of the allreduce.
     """
 
-    def __init__(self, signal: StopSignal) -> None:
-        self._signal = signal
+    def __init__(self, has_signal: Callable[[], bool], name: str) -> None:
+        self._has_signal = has_signal
+        self._name = name
         self._schedule = VoteSchedule()
         self._pending: Handle | None = None
         self._is_stopped = False
         self._has_schedule = False
-        coordinator_of(global_process_set).before_join = self._leave
 
     def after_step(self) -> bool:
         """Vote if that is due, and return whether the ranks have decided to stop."""
@@ -83,7 +90,7 @@ class StopVotes:
             self._schedule.restart(slowest)
         return self._is_stopped
 
-    def _leave(self) -> None:
+    def leave(self) -> None:
         """Prepare for `join`, after which the ranks have counted different numbers of steps."""
         self._read()
         self._has_schedule = False
@@ -93,8 +100,8 @@ class StopVotes:
 
     def _start(self) -> None:
         handle_pending()
-        ballot = torch.tensor([self._signal.received is not None, self._schedule.milliseconds()], device="cpu")
-        self._pending = allreduce_async(ballot, name="should_stop", op=Max)
+        ballot = torch.tensor([self._has_signal(), self._schedule.milliseconds()], device="cpu")
+        self._pending = allreduce_async(ballot, name=self._name, op=Max)
 
     def _read(self) -> int:
         """Finish the pending vote. Return the milliseconds per step of the slowest rank, or 0 without a vote."""

@@ -108,7 +108,7 @@ class Template:
             if parameter.data_ptr() != parameters[name].data_ptr():
                 parameters[name].copy_(parameter)
         for held, key, name in self._places:
-            value = held[key] if key in held else None  # noqa: SIM401
+            value = held[key] if key in held else None
             row = buffers.get(name)
             if value is None or row is None or (value.shape, value.dtype) != (row.shape, row.dtype):
                 continue

@@ -15,14 +15,14 @@ from pathlib import Path
 
 __all__ = ["version"]
 
-RELEASE = "0.9.0"
+RELEASE = "0.10.0"
 ROOT = Path(__file__).resolve().parents[2]
 COMMIT_FILE = "hvd_gossip/utils/commit.txt"
 """Where `git archive`, setup.py and the containers write the commit of a copy that has no repository."""
 
 
 def version() -> str:
-    """Return the version of this code, such as 0.9.0.post20261228093000+g1a2b3c4; later commits sort higher."""
+    """Return the version of this code, such as 0.10.0.post20261228093000+g1a2b3c4; later commits sort higher."""
     match = re.fullmatch(r"(\d+):([0-9a-f]{7})[0-9a-f]*(\.dirty)?", commit())
     if match is None:
         return f"{RELEASE}.post0+unknown"

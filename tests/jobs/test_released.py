@@ -74,6 +74,8 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ("5ac94a4", "own_recipe"),
         ("c45bc30", "default"),
         ("c45bc30", "ada_adamw"),
+        ("d614eed", "adamw_delayed"),
+        ("d614eed", "clipped"),
         *exhaustive("2d6ca6c", "adamw_delayed"),
         *exhaustive("095e0aa", "default"),
         *exhaustive("9260c89", "default", "adamw_delayed"),
@@ -85,6 +87,9 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ),
         *exhaustive(
             "c45bc30", "adamw_delayed", "skewed", "clipped", "scaled_ada", "own_recipe", "mean", "fresh", "corrected"
+        ),
+        *exhaustive(
+            "d614eed", "default", "skewed", "ada_adamw", "scaled_ada", "own_recipe", "mean", "fresh", "corrected"
         ),
     ],
 )
@@ -129,7 +134,9 @@ def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(train, 
     assert resumed[-1]["loss"] < 1.05 * then["loss"]
 
 
-@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc", "5ac94a4", "c45bc30"])
+@pytest.mark.parametrize(
+    "commit", ["095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc", "5ac94a4", "c45bc30", "d614eed"]
+)
 def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
@@ -249,7 +256,7 @@ def test_the_hook_continues_4_bit_means_without_a_bound(torchrun):
 
 @pytest.mark.parametrize(
     ("commit", "tolerance"),
-    [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4), ("5ac94a4", 1e-4), ("c45bc30", 1e-4)],
+    [("9260c89", 0.01), ("675540c", 1e-4), ("a1960bc", 1e-4), ("5ac94a4", 1e-4), ("c45bc30", 1e-4), ("d614eed", 1e-4)],
 )
 def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path, commit, tolerance):
     stored = ROOT / f"tests/released/stored_{commit}"
@@ -285,16 +292,17 @@ def test_a_script_continues_its_states_of_release_0_7(run, name):
     check_stored_script(run, "5ac94a4", 2e-6, name)
 
 
+@pytest.mark.parametrize("commit", ["c45bc30", "d614eed"])
 @pytest.mark.parametrize("name", ["script", "late", "ring"])
-def test_a_script_continues_its_states_of_release_0_8(run, name):
-    check_stored_script(run, "c45bc30", 2e-6, name)
+def test_a_script_continues_its_states_of_releases_0_8_and_0_9(run, name, commit):
+    check_stored_script(run, commit, 2e-6, name)
 
 
 def test_a_sharded_script_continues_4_bit_means_with_an_error_bound(run):
     check_sharded_script(run, "675540c", 1e-4)
 
 
-@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4", "c45bc30"])
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4", "c45bc30", "d614eed"])
 def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["hook"]
@@ -302,7 +310,7 @@ def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun, commit):
     assert json.loads(job.out) == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4", "c45bc30"])
+@pytest.mark.parametrize("commit", ["675540c", "a1960bc", "5ac94a4", "c45bc30", "d614eed"])
 def test_a_balanced_loader_continues_its_stored_epoch(run, commit):
     folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["loader"]

@@ -66,6 +66,14 @@ class Mark(NamedTuple):
     device: torch.device
     event: Any
 
+    def is_reached(self, waits: bool = False) -> bool:
+        """Return whether the device has done its work up to here, perhaps after waiting for that."""
+        # Both calls would create a context on the current GPU, whichever one has the event.
+        with using(self.device):
+            if waits:
+                self.event.synchronize()
+            return waits or bool(self.event.query())
+
 
 def is_on_device(tensor: Tensor) -> bool:
     """Return whether a tensor lies outside of main memory."""
@@ -366,12 +374,14 @@ class Stopwatch:
     def take_seconds(self, waits: bool = False) -> float:
         """Return the length of the intervals that the GPU has completed since the last call; with `waits`, of all."""
         milliseconds = 0.0
-        while self._intervals and (waits or self._intervals[0][1].query()):
+        while self._intervals and self.has_reached(self._intervals[0][1], waits):
             start, end = self._intervals.popleft()
-            if waits:
-                end.synchronize()
             milliseconds += start.elapsed_time(end)
         return milliseconds / 1000
+
+    def has_reached(self, event: Any, waits: bool) -> bool:
+        """Return whether the GPU has reached an event, perhaps after waiting for that."""
+        return Mark(self.device, event).is_reached(waits)
 
 
 class HostCopy:
@@ -390,13 +400,13 @@ class HostCopy:
 
     def has_arrived(self) -> bool:
         """Return whether the values are in main memory."""
-        self._marks = [mark for mark in self._marks if not mark.event.query()]
+        self._marks = [mark for mark in self._marks if not mark.is_reached()]
         return not self._marks
 
     def values(self) -> Tensor:
         """Return the copy, after waiting for it if it has not arrived."""
         for mark in self._marks:
-            mark.event.synchronize()
+            mark.is_reached(waits=True)
         return self._values
 
 

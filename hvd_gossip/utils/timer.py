@@ -21,6 +21,7 @@ class Events(Protocol):
     """What the timer uses of `accelerator.Stopwatch`. This module must load without PyTorch."""
 
     def mark(self) -> Any: ...
+    def has_reached(self, event: Any, waits: bool) -> bool: ...
     def is_in_backward(self) -> bool: ...
 
 
@@ -101,10 +102,8 @@ class Timer:
 
     def collect(self, waits: bool = False) -> None:
         """Add the intervals that the GPU has completed, or wait for all of them."""
-        while self._pending and (waits or self._pending[0][0].query()):
+        while self.events and self._pending and self.events.has_reached(self._pending[0][0], waits):
             event, is_blocked, reading = self._pending.popleft()
-            if waits:
-                event.synchronize()
             milliseconds = 0.0 if self._last_event is None else self._last_event.elapsed_time(event)
             self._add(milliseconds / 1000, is_blocked, reading)
             self._last_event = event

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hvd_gossip.algorithms.method_choice import needs_exact_means
@@ -36,6 +36,7 @@ from hvd_gossip.utils.torch_internals import (
     find_data_parallel,
     is_in_backward,
     local_tensor,
+    observe_steps,
     sparse_entries,
     waits_only_at_end,
 )
@@ -322,7 +323,7 @@ def upgrade(state: Mapping[str, Any]) -> Mapping[str, Any]:
 @cache
 def watch_optimizers() -> None:
     """Learn of L-BFGS before it evaluates its closure. A communication hook is not told about the optimizer."""
-    register_optimizer_step_pre_hook(note_step)
+    observe_steps(note_step)
 
 
 def note_step(optimizer: Optimizer, *_: object) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
 try:
@@ -38,7 +37,7 @@ from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.torch.lightning_stop import RaiseLast, StopRequest
 from hvd_gossip.torch.sharded.whole_states import gather_checkpoint, mesh_of, shard_model_state, shard_optimizer_state
 from hvd_gossip.utils import spec_string
-from hvd_gossip.utils.torch_internals import has_unscaled, set_handles_scaling
+from hvd_gossip.utils.torch_internals import has_unscaled, observe_steps, set_handles_scaling
 
 __all__ = ["GossipStrategy"]
 
@@ -331,7 +330,7 @@ class GossipStrategy(ParallelStrategy):
             self._checked_epoch = trainer.current_epoch
             self._step_check.close()
             if hvd.size() > 1 and parameters_without_optimizer(trainer):
-                hook = register_optimizer_step_pre_hook(partial(refuse_unknown_optimizer, trainer))
+                hook = observe_steps(partial(refuse_unknown_optimizer, trainer))
                 self._step_check.enter_context(hook)
 
     def _end_step_check(self) -> None:

@@ -14,6 +14,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.stopping import StopVotes
 from hvd_gossip.utils.signals import VoteSchedule
+from hvd_gossip.utils.torch_internals import replace_sigterm_handling, set_received_sigterm
 
 __all__ = ["RaiseLast", "StopRequest"]
 
@@ -35,9 +36,7 @@ class StopRequest:
 
     def take_over(self, trainer: Trainer) -> None:
         """Replace Lightning's handling of SIGTERM, before it installs its handlers."""
-        vars(trainer._signal_connector)["_sigterm_notifier_fn"] = self._note
-        # If the script has started torch.distributed, this would make all ranks wait for rank 0 before every batch.
-        vars(trainer.fit_loop.epoch_loop)["_broadcast_sigterm_tensor"] = do_nothing
+        replace_sigterm_handling(trainer, self._note)
 
     def _note(self, *_: object) -> None:
         self._has_signal = True
@@ -83,7 +82,7 @@ class StopRequest:
         return bool(is_any_busy)
 
     def _tell(self, trainer: Trainer) -> None:
-        trainer._signal_connector.received_sigterm = True
+        set_received_sigterm(trainer)
         # The script may catch the exception, and use the trainer again.
         self._reset()
 
@@ -97,7 +96,3 @@ class RaiseLast(Callback):
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         if trainer.received_sigterm:
             raise SIGTERMException
-
-
-def do_nothing() -> None:
-    """Replace a method of an object that has to stay picklable."""

@@ -1,7 +1,7 @@
 """Every use of PyTorch's private interfaces, so that a new version of PyTorch has to be checked in one place.
 
-Each function or name here has a test in `tests/unit/test_torch_internals.py`, or for NCCL in
-`tests/jobs/test_several_gpus.py`. The only other use is in `profiling.py`, which must not import PyTorch.
+Each function or name here has a test in `tests/unit/test_torch_internals.py`, or with the tests of NCCL or of the
+framework that it serves. The only other use is in `profiling.py`, which must not import PyTorch.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 from torch.utils.hooks import RemovableHandle
@@ -88,6 +89,7 @@ __all__ = [
     "mark_step_as_wrapped",
     "may_break_graph",
     "non_persistent_buffers",
+    "observe_steps",
     "outside_transforms",
     "own_buffers",
     "owns_gradient",
@@ -96,10 +98,12 @@ __all__ = [
     "reduce_scatter_vector",
     "register_backend",
     "register_first_post_hook",
+    "replace_sigterm_handling",
     "save_from_lowest_rank",
     "sequence_milestones",
     "set_found_overflow",
     "set_handles_scaling",
+    "set_received_sigterm",
     "skip_compilation",
     "sparse_entries",
     "start_batch",
@@ -412,20 +416,30 @@ def has_averaged(model: Any) -> bool:
 # Optimizers and schedulers
 
 
+def observe_steps(hook: Callable[..., None]) -> RemovableHandle:
+    """Register a pre-hook for all optimizers that changes nothing, so that the next two functions leave it out."""
+    vars(hook)["_only_observes"] = True
+    return register_optimizer_step_pre_hook(hook)
+
+
+def _global_pre_hooks() -> list[Callable[..., Any]]:
+    hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
+    return [hook for hook in hooks.values() if not hasattr(hook, "_only_observes")]
+
+
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> tuple[bool, bool]:
     """Return whether an optimizer has hooks before its step, and whether it has hooks after it."""
     # A wrapper such as Lookahead does not call `Optimizer.__init__`, and lacks these attributes.
     before = getattr(optimizer, "_optimizer_step_pre_hooks", None)
     if before is not None:
-        before = before or sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
+        before = before or _global_pre_hooks()
     after = getattr(optimizer, "_optimizer_step_post_hooks", None)
     return bool(before), bool(after)
 
 
 def step_hooks(optimizer: torch.optim.Optimizer) -> list[Callable[..., Any]]:
     """Return the hooks that run before or after an optimizer's step, including those for all optimizers."""
-    module = sys.modules["torch.optim.optimizer"]
-    hooks = [*module._global_optimizer_pre_hooks.values(), *module._global_optimizer_post_hooks.values()]
+    hooks = [*_global_pre_hooks(), *sys.modules["torch.optim.optimizer"]._global_optimizer_post_hooks.values()]
     for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
         hooks += getattr(optimizer, name, {}).values()
     return hooks
@@ -543,6 +557,22 @@ def wrap_trainer_checkpoints(trainer: Any, save: Callable[..., None], load: Call
     """
     trainer._save_optimizer_and_scheduler = functools.partial(save, trainer._save_optimizer_and_scheduler)
     trainer._load_optimizer_and_scheduler = functools.partial(load, trainer._load_optimizer_and_scheduler)
+
+
+def replace_sigterm_handling(trainer: Any, handler: Callable[..., None]) -> None:
+    """Give a Trainer of Lightning another handler of SIGTERM, before it installs its handlers."""
+    vars(trainer._signal_connector)["_sigterm_notifier_fn"] = handler
+    # If the script has started torch.distributed, this would make all ranks wait for rank 0 before every batch.
+    vars(trainer.fit_loop.epoch_loop)["_broadcast_sigterm_tensor"] = _do_nothing
+
+
+def _do_nothing() -> None:
+    """Replace a method of an object that has to stay picklable."""
+
+
+def set_received_sigterm(trainer: Any) -> None:
+    """Do what Lightning's own handler of SIGTERM does in a single process."""
+    trainer._signal_connector.received_sigterm = True
 
 
 # GradScaler

@@ -1,9 +1,7 @@
 """A step on a graph plans its lists of tensors once, and still follows whatever the script moves or replaces."""
 
 import gc
-import sys
 import weakref
-from collections import OrderedDict
 from unittest import mock
 
 import pytest
@@ -11,6 +9,7 @@ import torch
 from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.ddp.state import watch_optimizers
 from hvd_gossip.mixing.kernels import tensor_lists
 
 pytestmark = pytest.mark.usefixtures("initialized")
@@ -82,8 +81,8 @@ def test_a_plan_keeps_no_state_alive(name):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_plain_step_plans_no_list_again(name, monkeypatch):
-    # A test of the DDP hook leaves a hook for all optimizers.
-    monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks", OrderedDict())
+    # The DDP hook of another model watches all optimizers.
+    watch_optimizers()
     model, optimizer = build(name)
     train(model, optimizer, range(12))
     forms_of = mock.Mock(wraps=tensor_lists.forms_of)

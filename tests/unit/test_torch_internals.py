@@ -380,9 +380,16 @@ def test_a_patch_that_does_not_fit_gives_one_line(target, patch, arguments, chan
     assert len(caught) == 1
 
 
-def test_step_hooks(monkeypatch):
-    # The DDP hook of another test may have registered a hook for all optimizers.
-    monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks", {})
+def test_an_observer_is_called_but_does_not_count_as_a_hook():
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    seen = []
+    with internals.observe_steps(lambda stepped, *_: seen.append(stepped)):
+        optimizer.step()
+        assert (internals.has_step_hooks(optimizer), internals.step_hooks(optimizer)) == ((False, False), [])
+    assert seen == [optimizer]
+
+
+def test_step_hooks():
     optimizer = torch.optim.SGD([torch.zeros(1)])
     order = []
     assert internals.has_step_hooks(optimizer) == (False, False)
@@ -647,7 +654,7 @@ def test_no_other_file_uses_a_private_name_of_pytorch():
     root = Path(hvd_gossip.__file__).parent
     files = set(root.rglob("*.py")) - {root / "utils/torch_internals.py", root / "utils/profiling.py"}
     ours = set(re.findall(r"(?:self\.|def )(_\w+)", "".join(path.read_text() for path in files)))
-    standard = {"_asdict", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
+    standard = {"_args", "_asdict", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
     # PyTorch documents its foreach functions, in spite of their names.
     is_private = re.compile(r"_(?!_|foreach_)").match
     used = {(path.name, name) for path in files for name in private_names(path) if is_private(name)}

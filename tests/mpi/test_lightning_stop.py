@@ -1,6 +1,8 @@
 """Under Lightning, a SIGTERM on one rank ends in a checkpoint, from which the run continues."""
 
+import os
 import signal
+from unittest import mock
 
 import pytest
 import torch
@@ -67,7 +69,9 @@ def fit(folder, stop_at=None, batches=BATCHES, resumes=False, **options):
 @pytest.fixture(autouse=True)
 def _with_torch_distributed(initialized, folder, monkeypatch):
     monkeypatch.chdir(folder)
-    hvd.init_process_group("cpu")
+    with mock.patch.dict(os.environ):
+        hvd.init_process_group("cpu")
+        yield
 
 
 @pytest.mark.parametrize("stop_at", [("train", 0), ("train", BATCHES - 1), ("validate", 0), ("validate", 1)], ids=str)

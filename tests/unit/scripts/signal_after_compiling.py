@@ -35,23 +35,24 @@ def signal_after_compiling():
     signal.raise_signal(signal.SIGUSR1)
 
 
-received = []
-signal.signal(signal.SIGTERM, lambda *_: received.append(True))
-match sys.argv[1]:
-    case "relay":
-        relay_stop_requests()
-        signal_after_compiling()
-    case "relay_after_compiling":
-        compile_kernel()
-        relay_stop_requests()
-        signal.raise_signal(signal.SIGUSR1)
-    case "stop_signal":
-        with StopSignal(received.append):
-            signal_after_compiling()
-    case "faulthandler":
-        with tempfile.TemporaryFile() as file:
-            faulthandler.register(signal.SIGUSR1, file)
+if __name__ == "__main__":
+    received = []
+    signal.signal(signal.SIGTERM, lambda *_: received.append(True))
+    match sys.argv[1]:
+        case "relay":
             relay_stop_requests()
             signal_after_compiling()
-            received = [True] * (file.tell() > 0)
-print(len(received) == 1)
+        case "relay_after_compiling":
+            compile_kernel()
+            relay_stop_requests()
+            signal.raise_signal(signal.SIGUSR1)
+        case "stop_signal":
+            with StopSignal(received.append):
+                signal_after_compiling()
+        case "faulthandler":
+            with tempfile.TemporaryFile() as file:
+                faulthandler.register(signal.SIGUSR1, file)
+                relay_stop_requests()
+                signal_after_compiling()
+                received = [True] * (file.tell() > 0)
+    print(len(received) == 1)

@@ -9,6 +9,7 @@ import pytest
 import torch
 import yaml
 from image_folders import write_cifar, write_photographs
+from stored_runs import RELEASED, expectations
 
 from hvd_gossip import tasks
 from hvd_gossip.cli.main import main
@@ -21,7 +22,6 @@ from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import checkpoint, log, run_folder
 
-RELEASED = Path(__file__).parents[1] / "released"
 SMALL = ["simulate", "-n=4", "--task=small.py", "--epochs=3", "--progress=none"]
 OPTIONS = {
     "rounded": "--graph random_ring --compression bf16 --optimizer.weight_decay 0.01 --lr.decay step --lr.factor 0.5 "
@@ -106,12 +106,29 @@ def test_stored_runs_of_the_previous_default_are_reported_under_its_name():
     assert found[0].label == "dpsgd, exponential"
 
 
-def test_stored_runs_that_a_signal_has_stopped_are_reported(enter, capsys):
-    enter("stored_2d6ca6c")
-    expected = json.loads(Path("expected.json").read_text())["runs"]
-    main(["report", *expected])
+@pytest.mark.parametrize(
+    "release", ["2d6ca6c", "095e0aa", "9260c89", "675540c", "6e1bc32", "a1960bc", "5ac94a4", "c45bc30", "d614eed"]
+)
+@pytest.mark.filterwarnings("default::UserWarning")
+def test_stored_runs_that_a_signal_has_stopped_are_reported(enter, capsys, release):
+    enter(f"stored_{release}")
+    # These two have other tasks.
+    names = [name for name in expectations(release)["runs"] if name not in ("scaled_ada", "own_recipe")]
+    main(["report", *names])
     shown = capsys.readouterr().out
-    assert all(f"{100 * run['last_stored_record']['accuracy']:.2f}" in shown for run in expected.values()), shown
+    for name in names:
+        last = json.loads(Path(name, "metrics.jsonl").read_text().splitlines()[-1])
+        assert f"{100 * last['accuracy']:.2f}" in shown, shown
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_simulation_continues_its_late_steps_exactly(enter, capsys, number):
+    enter(f"stored_gossip_{number}")
+    expected = expectations(f"gossip_{number}")
+    main(["simulate", "-n=2", *expected["options"].replace("--progress none", "").split(), "--run=simulated"])
+    assert "63 steps" in capsys.readouterr().out
+    [record] = log.read(Path("simulated/metrics.jsonl"))
+    assert {name: record[name] for name in expected["simulated"]} == pytest.approx(expected["simulated"], abs=1e-3)
 
 
 def test_a_report_shows_the_learning_rate_that_an_experiment_chose():

@@ -10,9 +10,11 @@ import ctypes
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import nodes
 import pytest
@@ -42,6 +44,16 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, ...]
     """The command that `forked_python` yields."""
     with forked_python(tmp_path_factory.mktemp("server")) as command:
         yield command
+
+
+@pytest.fixture
+def forked_command(python: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the `hvd-gossip` that other programs start be a fork too."""
+    path = tmp_path / "bin/hvd-gossip"
+    path.parent.mkdir()
+    path.write_text(f'#!/bin/sh\nexec {shlex.join([*python, shutil.which("hvd-gossip")])} "$@"\n')
+    path.chmod(0o755)
+    monkeypatch.setenv("PATH", str(path.parent), prepend=os.pathsep)
 
 
 @pytest.fixture(scope="session")

@@ -27,6 +27,7 @@ def test_pytorchs_own_nccl_backend_connects_from_the_gpu_of_each_rank(tmp_path, 
 
 def test_the_mean_and_ada_train_on_two_nodes_of_four_gpus(run, tmp_path):
     options = ["train", *SMALL, "--epochs", "2", "--data.batch_size", "48", "--device", "cuda", "--progress", "none"]
+    options += ["--evaluate", "averaged", "--evaluate_every", "2", "--merge", "false"]
     methods = {"mean": [], "ada": ["--graph", "ada"]}
     commands = [[*options, *method, "--run", str(tmp_path / name)] for name, method in methods.items()]
     job = run(8, SCRIPTS / "on_pretended_gpus.py", json.dumps(commands), **{NODE_SIZE: "4"}).check()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import importlib.util
 import json
 import re
 import shlex
@@ -232,7 +233,7 @@ def test_an_experiment_of_simulations_is_run_interrupted_and_compared(cli, exper
         scales=[6],
         seeds=[1],
         learning_rates=[0.01, 0.05],
-        options={"epochs": 2, "data": {"batch_size": 60}},
+        options={"task": SMALL[1], "epochs": 2, "data": {"batch_size": 60}},
     )
     cli(0, "dbench", path).check()
     folders = sorted(path for path in (tmp_path / "runs").iterdir() if path.is_dir())
@@ -265,6 +266,27 @@ def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_
     assert "on average over 5 graphs" in shown
 
 
+@pytest.mark.usefixtures("forked_command")
+def test_an_experiment_on_real_ranks_goes_from_its_file_to_its_report(cli, tmp_path):
+    implementations = {"allreduce": {"algorithm": "allreduce"}, "Ada": {"graph": "ada"}}
+    values = {"folder": str(tmp_path / "runs"), "implementations": implementations, "scales": [3], "seeds": [1]}
+    values["options"] = {"task": SMALL[1], "epochs": 2, "data.batch_size": 60}
+    if not importlib.util.find_spec("horovod"):
+        values["options"]["allreduce_backend"] = "mpi"
+    (tmp_path / "file.yaml").write_text(yaml.safe_dump(values))
+    assert cli(0, "dbench", tmp_path / "file.yaml").check().out.count("done in") == 2
+    shown = cli(0, "report", tmp_path / "runs", "--out", tmp_path / "page").check().out
+    page = (tmp_path / "page/report.html").read_text()
+    for name in implementations:
+        run = tmp_path / f"runs/{name}-n3-s1"
+        assert run.with_suffix(".log").read_text().startswith("$ mpirun -n 3 ")
+        assert len(list(newest_checkpoint(run).glob("rank_*.pt"))) == 3
+        accuracy = 100 * records(run)[1]["accuracy"]
+        assert accuracy > 50
+        assert f"{accuracy:.2f}" in shown and f"{accuracy:.2f}" in page
+
+
+@pytest.mark.usefixtures("forked_command")
 def test_an_extension_works_on_ranks_and_in_the_simulations_of_an_experiment(cli, tmp_path):
     (extension := tmp_path / "own_names.py").write_text(
         "from hvd_gossip import algorithms, graphs\n"

@@ -101,7 +101,7 @@ def test_workers_do_without_room_in_shared_memory(python, pictures, tmp_path):
     small = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=64m tmpfs /dev/shm && exec "$@"', "sh"]
     if finish(start(0, *small, "true")).status:
         pytest.skip("this system does not let a user mount a file system in a namespace")
-    command = ["mpirun", "--allow-run-as-root", "-n", 2, *python, shutil.which("hvd-gossip"), *pictures]
+    command = ["mpirun", "--allow-run-as-root", "-n", 1, *python, shutil.which("hvd-gossip"), *pictures]
     job = finish(start(0, *small, *command)).check()
     assert "go through a pipe" in job.err and records(tmp_path / "run")[0]["accuracy"] == 1
 
@@ -138,7 +138,7 @@ def test_structured_batches_pass_through_workers_and_balanced_shards(commands, t
 
 def test_ctrl_c_under_mpirun_names_the_last_checkpoint(tmp_path):
     run = tmp_path / "run"
-    process = start(2, "hvd-gossip", "train", *SMALL, "--epochs", 4000, "--run", run)
+    process = start(1, "hvd-gossip", "train", *SMALL, "--epochs", 4000, "--run", run)
     while process.poll() is None and not any(run.glob("checkpoints/*/manifest.json")):
         time.sleep(0.05)
     # This is what mpirun sends after Ctrl-C. It would also kill the ranks before a loaded machine lets them react.

@@ -1,6 +1,6 @@
 """Add up the checks and junit files of a folder, and exit with status 1 if anything failed.
 
-    python mpi_scripts/count_results.py FOLDER [SECONDS]
+    python mpi_scripts/count_results.py FOLDER [SECONDS] [--record FILE.csv]
 
 It prints the time of each check, the slowest tests, and last `N passed, N failed, N skipped`. A run of pytest that
 wrote no junit file, or that failed without a failed test, counts as one failure.
@@ -8,6 +8,8 @@ wrote no junit file, or that failed without a failed test, counts as one failure
 
 from __future__ import annotations
 
+import argparse
+import csv
 import sys
 import xml.etree.ElementTree as ET
 from collections import Counter
@@ -42,7 +44,21 @@ def print_times(heading: str, times: list[tuple[str, float]]) -> None:
         print(f"{round(seconds) // 60:3}:{round(seconds) % 60:02}  {name}")
 
 
-def main(folder: Path, total_seconds: float | None = None) -> int:
+def write_durations(tests: Counter[str], path: Path) -> None:
+    """Write the time of each test, the longest first."""
+    with path.open("w", newline="") as file:
+        writer = csv.writer(file, lineterminator="\n")
+        writer.writerow(["seconds", "test"])
+        writer.writerows((f"{seconds:.1f}", name) for name, seconds in sorted(tests.items(), key=longest_first))
+
+
+def longest_first(entry: tuple[str, float]) -> tuple[float, str]:
+    """Sort equal times by name, so that most lines stay the same from run to run."""
+    name, seconds = entry
+    return -round(seconds, 1), name
+
+
+def main(folder: Path, total_seconds: float | None = None, record: Path | None = None) -> int:
     """Print the times and the sum of all checks in `folder`, and return the exit status."""
     checks = [line.split() for line in (folder / "checks").read_text().splitlines()]
     times = [(name, float(seconds)) for name, _, seconds in checks]
@@ -50,6 +66,8 @@ def main(folder: Path, total_seconds: float | None = None) -> int:
     tests = sum(map(seconds_by_test, sorted(folder.glob("*.xml"))), Counter())
     print_times("slowest tests, with all their cases", tests.most_common(SLOWEST))
     print()
+    if record:
+        write_durations(tests, record)
     totals = [0, 0, 0]
     for name, status, _ in checks:
         path = folder / f"{name}.xml"
@@ -64,4 +82,8 @@ def main(folder: Path, total_seconds: float | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), *map(float, sys.argv[2:])))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("total_seconds", type=float, nargs="?")
+    parser.add_argument("--record", type=Path, help="file to write the time of each test to")
+    sys.exit(main(**vars(parser.parse_args())))

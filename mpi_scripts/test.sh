@@ -5,18 +5,20 @@
 #   bash mpi_scripts/test.sh              every part except links, as in continuous integration
 #   bash mpi_scripts/test.sh quick        ruff, and one case of most unit tests and of the main MPI tests at n = 2
 #   bash mpi_scripts/test.sh exhaustive   all cases at every n, the container build and the scripts of the studies
+#   bash mpi_scripts/test.sh durations    the default, after which the time of each test goes to tests/durations.csv
 #   bash mpi_scripts/test.sh lint unit    only these parts, also together with exhaustive:
 #                                           lint    ruff and mypy
 #                                           docs    offline build of the manual, without warnings
 #                                           links   the manual's links to other sites; needs internet access
 #                                           unit    tests in one process, docstring examples, and collection of all tests
 #                                           jobs    tests that start jobs
-#                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1, 6, 7
+#                                           mpi     tests on all ranks: each case at n = 1, 2 or 4, and a sample at 6, 7
 #                                           mpich   a sample of the tests of the exchange on a second MPI
 #
 # Environment variables: those of setup.sh, and
-#   HVD_GOSSIP_TEST_RANKS    numbers of ranks of the MPI tests (default: "1 2 4"). 2 and 4 divide the cases between
-#                            them; otherwise all but the last get a sample
+#   HVD_GOSSIP_TEST_TURN     K/N: also run the K-th of N parts of the cases that are left out (default: none)
+#   HVD_GOSSIP_TEST_RANKS    numbers of ranks of the MPI tests (default: "1 2 4"). With 2 and 4 among them, each case
+#                            runs on the number that it needs; otherwise all but the last get a sample
 #   HVD_GOSSIP_TEST_WORKERS  number of unit tests, and of tests that start jobs, at the same time (default: 2)
 #   HVD_GOSSIP_CONTAINERS    cache of the container that tests build (default: ~/.cache/hvd_gossip/containers)
 #   HVD_GOSSIP_TEST_MPICH    0 to leave out MPICH (default: 1)
@@ -25,16 +27,20 @@ set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(dirname "$here")
 cd "$root" || exit 1
-parts='' cases=() sample=(--sample)
+parts='' cases=() sample=(--sample) record=()
 for part in "$@"; do
   case $part in
     lint|docs|links|unit|jobs|mpi|mpich|quick) parts+="${parts:+ }$part" ;;
     exhaustive) cases=(--exhaustive) sample=() ;;
-    *) echo "unknown part '$part': expected lint, docs, links, unit, jobs, mpi, mpich or quick, or exhaustive" >&2
+    durations) record=(--record "$root/tests/durations.csv") ;;
+    *) echo "unknown part '$part': expected lint, docs, links, unit, jobs, mpi, mpich, quick, exhaustive or durations" >&2
       exit 2 ;;
   esac
 done
+if [ ${#record[@]} != 0 ] && [ $# != 1 ]; then echo "durations cannot be combined with other parts" >&2; exit 2; fi
 parts=${parts:-lint docs unit jobs mpi mpich}
+turn=${HVD_GOSSIP_TEST_TURN:-}
+[ -z "$turn" ] || cases+=("--turn=$turn")
 exchange=(tests/mpi/test_{dist_graph,neighbor,shared,compression_dtypes,hierarchical,cliques,lattices,communicators}.py)
 
 bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
@@ -151,7 +157,7 @@ if chosen unit; then enqueue 1 check collection python -m pytest --collect-only 
 if chosen mpi; then
   read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"
   for n in "${sizes[@]}"; do
-    if [[ " ${sizes[*]} " = *" 2 4 "* && $n = [24] ]]; then choice=(--split)
+    if [[ " ${sizes[*]} " = *" 2 4 "* && $n = [124] ]]; then choice=(--split)
     elif [ "$n" = "${sizes[-1]}" ]; then choice=()
     else choice=("${sample[@]}"); fi
     enqueue $(((n + 1) / 2)) mpi_tests "mpi-n$n" "$n" tests/mpi "${choice[@]}"
@@ -171,4 +177,5 @@ elif chosen mpich; then
   enqueue 4 mpich
 fi
 make_room "$slots"
-python "$here/count_results.py" "$results" "$((SECONDS + ${HVD_GOSSIP_TEST_SPENT:-0}))"
+[ -z "$turn" ] || printf '\nTo run the same cases again: HVD_GOSSIP_TEST_TURN=%s bash mpi_scripts/test.sh %s\n' "$turn" "$*"
+python "$here/count_results.py" "$results" "$((SECONDS + ${HVD_GOSSIP_TEST_SPENT:-0}))" "${record[@]}"

@@ -1,6 +1,6 @@
 """Which cases of a parametrized test run when there is no time for all of them."""
 
-from collections import defaultdict
+import zlib
 from itertools import combinations
 
 SAMPLE_STRIDE = 7
@@ -29,27 +29,19 @@ def pairwise(cases):
     return [case for case in cases if case in chosen]
 
 
-def by_sample(cases):
-    """Return the groups that each get a case in a sample: tests, or files that are marked `sampled_by_file`."""
-    groups = defaultdict(list)
-    for case in cases:
-        end = "::" if case.get_closest_marker("sampled_by_file") else "["
-        groups[case.nodeid.partition(end)[0]].append(case)
-    return list(groups.values())
+def is_in_part(case, part, parts):
+    """Return whether a case is in one of some parts. That depends on its name alone, and not on the other cases."""
+    return zlib.crc32(case.nodeid.encode()) % parts == part
 
 
-def share_of(cases, ranks):
-    """Return a sample of one group's cases on four ranks, and all others on two, where they take half as long."""
-    possible = [case for case in cases if can_run(case, 4) and not case.get_closest_marker("two_ranks_suffice")]
-    on_four = {case for case in possible if not can_run(case, 2) or case.get_closest_marker("prefers_four_ranks")}
-    if possible:
-        on_four.update(every(SAMPLE_STRIDE, possible, shift=4))
-    return [case for case in cases if (case in on_four) == (ranks == 4)]
-
-
-def can_run(case, ranks):
+def needed_ranks(case):
+    """Return the numbers of ranks on which a case runs with `--split`."""
     mark = case.get_closest_marker("ranks")
-    return not case.get_closest_marker("exhaustive") and (mark is None or ranks in mark.args)
+    possible = mark.args if mark else (1, 2, 4)
+    is_drawn = case.get_closest_marker("some_on_four_ranks") and is_in_part(case, 0, SAMPLE_STRIDE)
+    wants_four = is_drawn or case.get_closest_marker("prefers_four_ranks")
+    needed = [ranks for ranks in ((4, 2, 1) if wants_four else (2, 4, 1)) if ranks in possible][:1]
+    return {*needed, 1} if case.get_closest_marker("also_one_rank") else set(needed)
 
 
 def factors(item):

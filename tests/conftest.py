@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import gc
 import os
+import re
 import sys
 from collections import defaultdict
 from pathlib import Path
 
 import pytest
-from case_selection import SAMPLE_STRIDE, by_sample, every, factors, pairwise, share_of
+from case_selection import SAMPLE_STRIDE, every, factors, is_in_part, needed_ranks, pairwise
 from hypothesis import settings
 
 from hvd_gossip.comm.runtime import launcher
@@ -28,7 +30,8 @@ STDERR = pytest.StashKey[int]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run the first case of each test that is not slow")
     parser.addoption("--sample", action="store_true", help="run a seventh of the cases of each test, and at least one")
-    parser.addoption("--split", action="store_true", help="divide the cases between a run on 2 ranks and one on 4")
+    parser.addoption("--split", action="store_true", help="run only the cases that need this number of ranks")
+    parser.addoption("--turn", metavar="K/N", help="also run the K-th of N parts of the cases that are left out")
     parser.addoption("--exhaustive", action="store_true", help="run all cases, and the tests marked exhaustive")
     parser.addoption("--rehearse", action="store_true", help="without a GPU, run the tests marked gpu on CPUs")
 
@@ -85,10 +88,11 @@ def pytest_timeout_cancel_timer() -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     found = launcher.read_variable(launcher.SIZE)
     ranks = found[1] if found else 1
+    in_turn = cases_in_turn(items, config.option.turn)
     for item in items:
         if (mark := item.get_closest_marker("ranks")) and ranks not in mark.args:
             item.add_marker(pytest.mark.skip(reason=mark.kwargs["reason"]))
-        if item.get_closest_marker("exhaustive") and not config.option.exhaustive:
+        if item.get_closest_marker("exhaustive") and not (config.option.exhaustive or item in in_turn):
             item.add_marker(pytest.mark.skip(reason="takes long, and runs with --exhaustive"))
         if item.get_closest_marker("gpu"):
             skip_without_gpu(item)
@@ -97,13 +101,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     elif config.option.exhaustive:
         return
     elif config.option.split:
-        if ranks not in (2, 4):
-            raise pytest.UsageError(f"--split needs 2 or 4 ranks, but this job has {ranks}.")
-        kept = {case for cases in by_sample(default_cases(items)) for case in share_of(cases, ranks)}
+        if ranks not in (1, 2, 4):
+            raise pytest.UsageError(f"--split needs 1, 2 or 4 ranks, but this job has {ranks}.")
+        kept = {case for case in (*default_cases(items), *in_turn) if ranks in needed_ranks(case)}
+        if ranks == 1:
+            # Every case has to pass on a single rank too, which costs little.
+            kept |= in_turn
     elif config.option.sample:
-        kept = {case for cases in by_sample(default_cases(items)) for case in sample_of(cases, ranks)}
+        kept = {case for cases in by_test(default_cases(items)) for case in sample_of(cases, ranks)}
     else:
-        kept = set(default_cases(items))
+        kept = {*default_cases(items), *in_turn}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
 
@@ -116,8 +123,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 def pytest_unconfigure() -> None:
-    # Triton would list all of its frozen objects as leaks when the process ends.
-    gc.unfreeze()
+    # Triton would list all of its frozen objects as leaks when the process ends. Until then, pytest collects again.
+    atexit.register(gc.unfreeze)
 
 
 def by_test(items: list[pytest.Item]) -> list[list[pytest.Item]]:
@@ -138,6 +145,16 @@ def default_cases(items: list[pytest.Item]) -> list[pytest.Item]:
             cases = every(mark.args[0], cases, **mark.kwargs)
         kept += cases
     return kept
+
+
+def cases_in_turn(items: list[pytest.Item], turn: str | None) -> set[pytest.Item]:
+    """Return the part of all cases that `--turn` names."""
+    if turn is None:
+        return set()
+    match = re.fullmatch(r"(\d+)/(\d+)", turn)
+    if not match or not 1 <= int(match[1]) <= int(match[2]):
+        raise pytest.UsageError(f"--turn must be K/N with K from 1 to N, such as 3/32, but got {turn!r}.")
+    return {item for item in items if is_in_part(item, int(match[1]) - 1, int(match[2]))}
 
 
 def sample_of(cases: list[pytest.Item], ranks: int) -> list[pytest.Item]:

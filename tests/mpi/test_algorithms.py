@@ -17,6 +17,8 @@ from hvd_gossip.graphs import complete, exponential, ring, schedule
 from hvd_gossip.graphs.analysis.spectral import smallest_eigenvalue
 from hvd_gossip.mixing.matrix import MatrixMixer
 
+pytestmark = pytest.mark.some_on_four_ranks
+
 ROUNDED = {"choco:compressor=(top_k:fraction=0.3),gamma=0.4", "choco:compressor=sign,gamma=0.2"}
 """In float32 a last bit decides which number is sent, or its sign: only float64 keeps both sides together."""
 

@@ -18,6 +18,8 @@ from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
+pytestmark = pytest.mark.some_on_four_ranks
+
 needs_horovod = pytest.mark.skipif(importlib.util.find_spec("horovod") is None, reason="Horovod is not installed")
 FLOATS = [torch.float32, torch.float64, torch.bfloat16, torch.float16]
 BACKENDS = ["mpi", pytest.param("horovod", marks=needs_horovod)]
@@ -30,6 +32,7 @@ def values(n: int, dtype: torch.dtype, *shape: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("dtype", FLOATS, ids=str)
 @pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.also_one_rank
 def test_mean_is_summed_in_float32_or_better_and_rounded_once(here, backend, dtype):
     everything = values(here.size, dtype, 1001)
     buffer = everything[here.rank].clone()
@@ -89,7 +92,7 @@ def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk, monkeypatch)
 @pytest.mark.sampled(2)
 @needs_horovod
 @pytest.mark.parametrize("shared_memory", [True, False])
-@pytest.mark.two_ranks_suffice
+@pytest.mark.also_one_rank
 def test_gossip_and_horovod_interleave(here, shared_memory):
     """A thousand steps in which gossip goes on in the background while Horovod averages, on a new graph in each."""
     gossip = NeighborMixer(here, schedule("random_ring", here.size), shared_memory=shared_memory, overlap=True)

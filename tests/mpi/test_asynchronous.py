@@ -15,6 +15,8 @@ from hvd_gossip.comm.asynchronous import mixer
 from hvd_gossip.comm.asynchronous.memory import PairwiseParameters
 from hvd_gossip.comm.runtime import progress_thread
 
+pytestmark = pytest.mark.some_on_four_ranks
+
 PATHS = ["shared", "messages"]
 
 
@@ -146,9 +148,8 @@ def test_parameters_that_are_copied_give_the_same(here, path, monkeypatch):
     assert here.size == 1 or hvd.consensus_distance(model) < 0.9 * float(total(torch.tensor(1.0))) * 100_000**0.5
 
 
+@pytest.mark.ranks(1, reason="needs a single rank")
 def test_one_rank_trains_as_without_the_package(here):
-    if here.size > 1:
-        pytest.skip("needs a single rank")
     torch.manual_seed(0)
     plain = torch.nn.Linear(20, 3)
     model = torch.nn.Linear(20, 3)
@@ -317,6 +318,7 @@ def test_a_loaded_model_counts_not_what_exchanges_have_made_of_the_old_one(here,
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("group_size", [1, 2])
+@pytest.mark.prefers_four_ranks
 @pytest.mark.prefers_four_ranks
 def test_super_learners_step_with_the_mean_gradient_of_their_group(here, path, group_size):
     """Ranks of a group stay equal, and the sum over groups changes by the groups' updates alone."""

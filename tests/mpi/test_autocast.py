@@ -10,7 +10,6 @@ pytestmark = pytest.mark.usefixtures("initialized")
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.two_ranks_suffice
 @pytest.mark.parametrize(
     ("dtype", "autocast"), [(torch.float32, torch.bfloat16), (torch.bfloat16, torch.float16)], ids=["fp32", "bf16"]
 )

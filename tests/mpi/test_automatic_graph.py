@@ -11,6 +11,8 @@ from hvd_gossip.graphs import schedule
 from .test_neighbor import stacked
 from .test_optimizer import backward, model, parameters_equal
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 @pytest.fixture
 def on_nodes(here, monkeypatch):

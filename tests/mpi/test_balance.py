@@ -30,7 +30,7 @@ from hvd_gossip.balance.monitor import Obstacle, Remedy
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.utils import timer as timers
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="one rank has nobody to wait for")
 two_workers = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 """PyTorch warns if a rank is bound to a single core."""

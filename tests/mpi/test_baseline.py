@@ -12,7 +12,11 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.mean_gradients import buckets
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.ranks(2, 4, reason="one rank sends nothing")]
+pytestmark = [
+    pytest.mark.usefixtures("initialized"),
+    pytest.mark.ranks(2, 4, reason="one rank sends nothing"),
+    pytest.mark.some_on_four_ranks,
+]
 EDITED = "ignore:The gradients were changed"
 
 

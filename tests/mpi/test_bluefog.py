@@ -14,6 +14,8 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.torch.neighbor_ops import hierarchical_neighbor_allreduce as hierarchical
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 def test_neighbor_allgather_on_edges_of_one_call(here):
     """Each rank sends as many rows as its number says to the next one, and rank 0 to nobody but itself."""

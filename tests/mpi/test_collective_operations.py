@@ -12,6 +12,8 @@ import torch
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.collectives import coordinator, operation
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 def total(here) -> int:
     """The sum of all ranks' numbers."""
@@ -156,6 +158,7 @@ def test_a_name_that_is_under_way_is_refused(here):
     assert hvd.synchronize(handle or hvd.allreduce_async(torch.ones(1), name="x")).item() == 1
 
 
+@pytest.mark.also_one_rank
 def test_process_sets(here):
     even, odd = (
         (hvd.add_process_set(range(start, here.size, 2)) for start in (0, 1))

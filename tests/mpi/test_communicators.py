@@ -12,6 +12,8 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.graphs import ring
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
 needs_others = pytest.mark.skipif(SIZE == 1, reason="needs another rank")
 

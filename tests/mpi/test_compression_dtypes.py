@@ -12,6 +12,8 @@ from hvd_gossip.mixing.matrix import MatrixMixer
 
 from .test_neighbor import stacked
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 GRAPHS = ["ring", "exponential", "complete", "random_ring"]
 COMPRESSION_DTYPES = [torch.bfloat16, torch.float16]
 

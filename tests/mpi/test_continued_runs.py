@@ -11,8 +11,6 @@ from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import from_first
 
-pytestmark = pytest.mark.sampled_by_file
-
 
 @pytest.fixture
 def config(here, folder):

@@ -16,7 +16,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 from hvd_gossip.torch.engine.mean import engine
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(6)
 

@@ -59,7 +59,10 @@ CASES = [
 STEPS = 4
 
 on_two_ranks = pytest.mark.ranks(2, reason="two ranks show which devices are used")
-pytestmark = pytest.mark.filterwarnings("ignore:Instead of nccl, averages use mpi.* in a second thread")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:Instead of nccl, averages use mpi.* in a second thread"),
+    pytest.mark.some_on_four_ranks,
+]
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from itertools import chain
 
-import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
@@ -34,7 +33,6 @@ def test_each_epoch_has_all_samples_in_an_order_of_its_own(here):
     assert batches(0) != batches(0, seed=6)
 
 
-@pytest.mark.two_ranks_suffice
 def test_the_driver_takes_the_same_samples(here):
     task = tasks.load("digits")
     numbered = TensorDataset(torch.arange(len(task.train)))

@@ -10,7 +10,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.sim import Simulator
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 
 
 def new_script(name="sgd", **options):

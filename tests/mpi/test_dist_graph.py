@@ -12,6 +12,8 @@ from hvd_gossip.comm.transport import dist_graph
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, build
 from hvd_gossip.graphs import Circulant, MatrixTopology, Row, complete, exponential, ring
 
+pytestmark = pytest.mark.some_on_four_ranks
+
 
 def star_outward(n):
     """Rank 0 sends to all and receives from nobody."""
@@ -78,7 +80,6 @@ def test_weights_alone_need_no_other_communicator(here):
 
 # Each rebuild is a meeting of all ranks, which takes a time slice of every other program on a busy machine.
 @pytest.mark.timeout(900)
-@pytest.mark.two_ranks_suffice
 def test_five_thousand_rebuilds_leave_nothing_behind(here):
     row = ring(here.size).row(here.rank)
     for index in range(5000):
@@ -90,7 +91,6 @@ def test_five_thousand_rebuilds_leave_nothing_behind(here):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.two_ranks_suffice
 def test_the_store_frees_what_it_drops(here, monkeypatch):
     monkeypatch.setattr(dist_graph, "CACHED_GRAPHS", 1)
     with DistGraphs(here) as graphs:

@@ -19,8 +19,6 @@ from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records import log
 from hvd_gossip.train.records.checkpoint import complete_checkpoints, read_files
 
-pytestmark = pytest.mark.sampled_by_file
-
 METHODS = {
     "gossip": {},
     "allreduce": {"algorithm": "allreduce"},
@@ -158,7 +156,6 @@ def test_a_damaged_test_image_on_one_rank_is_one_line_on_all(here, configure, fo
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.two_ranks_suffice
 @pytest.mark.parametrize("method", ["gossip", "ring"])
 def test_the_host_waits_for_a_gpu_neither_in_each_step_nor_for_each_test_batch(here, train, monkeypatch, method):
     monkeypatch.setattr(staging, "cuda_aware", lambda: False)

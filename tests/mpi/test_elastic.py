@@ -20,8 +20,6 @@ from hvd_gossip.torch.elastic import ElasticSampler, HostsUpdatedInterrupt, Torc
 from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.snapshots import Snapshots
 
-pytestmark = pytest.mark.sampled_by_file
-
 STORED = Path(__file__).parents[1] / "released/elastic_commit_format_1"
 
 

@@ -17,10 +17,7 @@ from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.torch.elastic import TorchState, keeper, running, shared_tensors
 from hvd_gossip.torch.elastic.snapshots import Snapshots, read_commit
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:The commits of the early calls", "ignore:The commit of an earlier"),
-    pytest.mark.sampled_by_file,
-]
+pytestmark = pytest.mark.filterwarnings("ignore:The commits of the early calls", "ignore:The commit of an earlier")
 
 
 class Job:

@@ -16,7 +16,7 @@ from hvd_gossip.torch.engine.mixing.clipping import CommonClipping
 from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
 from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 
 
 def clip(script, step):

@@ -15,8 +15,6 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.sampled_by_file
-
 METHODS = [
     ("lazy", "chordal_ring:chord=2"),
     ("clipped", "star"),

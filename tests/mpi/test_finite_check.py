@@ -37,6 +37,7 @@ def test_the_rank_of_a_spoiled_batch_is_named_once(here, algorithm):
     assert told[0].startswith(f"rank {last}: the gradient of step 5 is not finite")
 
 
+@pytest.mark.also_one_rank
 def test_nothing_is_said_of_finite_parameters_or_of_one_rank(here):
     assert messages(here, lambda x, step: x) == []
     if here.size == 1:

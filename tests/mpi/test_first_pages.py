@@ -12,8 +12,6 @@ from code_blocks import DOCS, examples, run_code, run_example
 
 from hvd_gossip import torch as hvd
 
-pytestmark = pytest.mark.sampled_by_file
-
 
 @pytest.fixture(autouse=True)
 def _started_as_a_script(here, folder, monkeypatch):
@@ -50,7 +48,6 @@ def check_checkpoint(variables: dict, path: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
-@pytest.mark.two_ranks_suffice
 def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm):
     pytest.importorskip("sklearn")
     monkeypatch.setattr(sys, "argv", ["train.py", "--algorithm", algorithm])
@@ -77,7 +74,6 @@ def test_the_tutorial_shows_what_its_script_prints(here, monkeypatch, capsys):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("option", ["--graph=ada:k0=dense,over=5", "--algorithm=gossip", "--algorithm=auto"])
 @pytest.mark.filterwarnings("ignore:.*Ada needs at least 4 replicas")
-@pytest.mark.two_ranks_suffice
 def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, option):
     pytest.importorskip("sklearn")
 

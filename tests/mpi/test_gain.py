@@ -13,7 +13,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.sim import Simulator
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 Script = partial(gossip_scripts.Script, graph="one_peer_exponential")
 
 

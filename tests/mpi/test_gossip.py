@@ -20,7 +20,7 @@ from hvd_gossip.sim import Simulator
 pytestmark = [
     pytest.mark.usefixtures("initialized"),
     pytest.mark.ranks(2, 3, 4, 6, 7, reason="a single rank takes plain steps"),
-    pytest.mark.sampled_by_file,
+    pytest.mark.some_on_four_ranks,
 ]
 LATE = "gossip:delay=true,tolerance=0.05"
 Script = partial(gossip_scripts.Script, algorithm=LATE)

@@ -20,7 +20,7 @@ from hvd_gossip.graphs.analysis import methods
 from hvd_gossip.mean_gradients import buckets
 from hvd_gossip.utils import accelerator
 
-pytestmark = pytest.mark.sampled_by_file
+pytestmark = pytest.mark.some_on_four_ranks
 
 TENSORS, LENGTH = 8, 1024
 PARAMETERS = TENSORS * LENGTH
@@ -47,7 +47,6 @@ def costs_of_a_step(costs, wrap):
     return SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, copies=copies, optimizer=optimizer)
 
 
-@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(2)
 @pytest.mark.ranks(2, 4, 8, reason="one rank sends nothing")
 @pytest.mark.parametrize("nodes", ["two", "one for each rank"])

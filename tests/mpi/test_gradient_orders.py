@@ -15,8 +15,6 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.comm.transport import horovod as transport
 
-pytestmark = pytest.mark.sampled_by_file
-
 # "finish" is a step inside skip_synchronize.
 ORDERS = [
     "backward backward step",

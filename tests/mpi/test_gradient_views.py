@@ -11,7 +11,7 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets, reducer
 
-pytestmark = [pytest.mark.ranks(2, 4, reason="one rank sends nothing"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 LENGTHS = [192, 48, 720, 64]
 
 

@@ -10,7 +10,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, get_total_norm
 from hvd_gossip import graphs, torch as hvd
 from hvd_gossip.algorithms.feedback import clipping
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 LIMIT = 0.05
 
 

@@ -11,7 +11,7 @@ import torch
 from hvd_gossip import graphs, torch as hvd
 from hvd_gossip.graphs import FunctionSchedule
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 ON_FOUR_RANKS = pytest.mark.ranks(4, reason="fewer ranks have a single lattice, and the imports take long")
 
 

@@ -102,6 +102,7 @@ def test_groups_of_one_are_plain_gossip_bit_for_bit(here):
 
 @pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize("graph", ["complete", "one_peer_exponential"])
+@pytest.mark.also_one_rank
 def test_overlap_changes_no_bit(here, monkeypatch, graph, in_place):
     monkeypatch.setattr(group_transport, "PIECE_BYTES", CHUNK)
     for sizes in divisions(here.size):

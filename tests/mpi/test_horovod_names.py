@@ -10,6 +10,8 @@ import torch
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import horovod as transport
 
+pytestmark = pytest.mark.some_on_four_ranks
+
 horovod = pytest.importorskip("horovod.torch", reason="Horovod is not installed")
 
 REDUCED = [torch.int32, torch.int64, torch.float16, torch.float32, torch.float64]

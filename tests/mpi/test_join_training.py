@@ -14,7 +14,7 @@ from hvd_gossip.comm.collectives import process_set
 from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.collectives.step_requests import StepRequests
 
-pytestmark = pytest.mark.sampled_by_file
+pytestmark = pytest.mark.some_on_four_ranks
 
 GRAPHS = ["ring", "complete", "one_peer_exponential"]
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from hvd_gossip import torch as hvd
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 
 
 class AttributeMasterSGD(torch.optim.Optimizer):

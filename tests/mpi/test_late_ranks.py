@@ -17,7 +17,7 @@ from hvd_gossip.comm.transport.batches import Enqueued, finish, mean_steps
 from hvd_gossip.mean_gradients import rounds
 from hvd_gossip.membership import link
 
-pytestmark = pytest.mark.ranks(2, 3, 4, reason="a single rank waits for nobody")
+pytestmark = [pytest.mark.ranks(2, 3, 4, reason="a single rank waits for nobody"), pytest.mark.some_on_four_ranks]
 LATE = 0
 OVERLAPPED = {"algorithm": "dpsgd:order=atc", "overlap": True}
 

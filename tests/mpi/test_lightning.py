@@ -13,7 +13,7 @@ from hvd_gossip import torch as hvd
 
 from .test_sharded import network, values, whole
 
-pytestmark = [*needs("lightning"), pytest.mark.sampled_by_file]
+pytestmark = [*needs("lightning")]
 
 
 @pytest.fixture

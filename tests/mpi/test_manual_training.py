@@ -12,7 +12,6 @@ def test_the_first_example_runs(here, page):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.two_ranks_suffice
 def test_the_check_of_4_bits_finds_a_small_change(here):
     found = run_example("troubleshooting.rst")
     assert abs(found["change"]) < 0.01

@@ -16,7 +16,7 @@ from hvd_gossip.mean_gradients import buckets, exchange, reducer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.sim import Simulator
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 several_ranks = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 NODES = {"own": [0, 1, 2, 3], "pairs": [0, 0, 2, 2], "uneven": [0, 1, 1, 1], "mixed": [0, 1, 0, 1]}
 

@@ -14,7 +14,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_no
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(6)
 
@@ -333,6 +333,7 @@ def test_all_ranks_skip_an_overflow_and_keep_one_scale(script, alone, compressio
 @pytest.mark.parametrize("writer", [0, -1])
 @pytest.mark.parametrize("way", ["counted", "data"])
 @pytest.mark.prefers_four_ranks
+@pytest.mark.prefers_four_ranks
 def test_a_write_on_one_rank_reaches_all_replicas_in_the_next_step(script, writer, way, recwarn):
     if (way, writer, hvd.size()) == ("data", -1, 2):
         pytest.skip("two ranks cannot tell which of them has written through .data")
@@ -369,7 +370,6 @@ def test_a_sum_of_gradients(compression, alone):
     assert_trained_alike(script, alone, compression)
 
 
-@pytest.mark.two_ranks_suffice
 def test_a_compiled_training_step(alone):
     script = Script(compression="int4")
 

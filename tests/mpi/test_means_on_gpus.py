@@ -31,7 +31,7 @@ from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.torch.engine.mean import engine
 
-pytestmark = [pytest.mark.ranks(2, 4, reason="one rank sends nothing"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.ranks(2, 4, reason="one rank sends nothing"), pytest.mark.some_on_four_ranks]
 BUCKETS = 12
 BUCKET_LENGTH = 4 * 16 * 64
 """Four ranks own equal slices of whole aligned units."""
@@ -93,13 +93,10 @@ def costs_of_a_step(costs, wrap):
     )
 
 
-@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("per_node", [1, 2])
+@pytest.mark.parametrize("per_node", [1, pytest.param(2, marks=pytest.mark.ranks(4, reason="4 bits need two nodes"))])
 @pytest.mark.timeout(300)
 def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
-    if per_node == here.size:
-        pytest.skip("4 bits need two nodes")
     nodes = here.size // per_node
     pretend_nodes(monkeypatch, [rank // per_node * per_node for rank in range(here.size)])
     monkeypatch.setattr(reducer, "BUCKET_PART", 0.99 / BUCKETS)
@@ -207,7 +204,6 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
     assert torch.equal(torch.stack(buffers).cpu(), expected[-1, :, 0])
 
 
-@pytest.mark.two_ranks_suffice
 def test_the_hook_fuses_short_buckets_over_nccl(here, cuda, monkeypatch):
     lengths = [3000, *[700] * 6, 5000, 100]
     model = nn.ParameterList(torch.zeros(length) for length in lengths)
@@ -324,7 +320,6 @@ def test_the_traffic_of_bfloat16_gradients_is_what_nccl_gets(here, cuda, compres
     assert optimizer.gossip.traffic.bytes == pytest.approx(2 * (1 - 1 / here.size) * width * len(weights), abs=2 * 100)
 
 
-@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 @pytest.mark.parametrize("compression", ["auto", "none"])
@@ -407,7 +402,6 @@ EDITS = {
 
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", EDITS)
-@pytest.mark.two_ranks_suffice
 def test_a_rare_edit_on_one_rank_is_noticed_when_the_replicas_are_compared(cuda, name):
     def edit(script, step):
         if step == 4 and hvd.rank() == 1:
@@ -420,7 +414,6 @@ def test_a_rare_edit_on_one_rank_is_noticed_when_the_replicas_are_compared(cuda,
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(("name", "last_step"), [("in place", 5), ("removed", 5), ("data", 8)])
-@pytest.mark.two_ranks_suffice
 def test_an_edit_after_clipping_is_noticed_at_once_if_pytorch_counts_it(cuda, name, last_step):
     def clip_and_edit(script, step):
         clip_grad_norm_(script.model.parameters(), 0.5)
@@ -476,7 +469,6 @@ def capture_backward(cuda, script):
         script.model(inputs).sum().backward()
 
 
-@pytest.mark.two_ranks_suffice
 def test_replays_of_a_captured_backward_pass_are_clipped_and_averaged(cuda):
     def clip(script, step):
         HABITS["clipping by norm"](script)
@@ -494,7 +486,6 @@ def test_replays_of_a_captured_backward_pass_are_clipped_and_averaged(cuda):
     assert torch.equal(script.values(), Script(compression="int4").train(range(5), clip))
 
 
-@pytest.mark.two_ranks_suffice
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_a_captured_step_is_refused(cuda, algorithm):
     script = Script(device="cuda", algorithm=algorithm)

@@ -11,6 +11,8 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.torch.averaging import copy_mean
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 def replica(rank: int) -> nn.Module:
     torch.manual_seed(rank)

@@ -12,8 +12,6 @@ from hvd_gossip.train.export import export
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records import log
 
-pytestmark = pytest.mark.sampled_by_file
-
 ZOO = [
     "FrozenNorm+frozen+Tied+dropout+SharedNorm+TrainingOnlyNorm+InPlace",
     "Reassigned+Conditional+norm+Teacher+ExtraState+Cache",

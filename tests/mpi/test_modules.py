@@ -56,6 +56,7 @@ def sgd(module: nn.Module) -> torch.optim.Optimizer:
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.also_one_rank
 def test_the_zoo_survives_and_trains_as_it_would_alone(here, algorithm):
     """Weights 1/n with n a power of two: on equal data bit for bit the plain module, for every n here."""
     plain, ours = Zoo(), Zoo()

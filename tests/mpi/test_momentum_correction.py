@@ -8,7 +8,7 @@ from small_regression import OPTIMIZERS, batch, build_model, flat, loss
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 
 CORRECTED = "dpsgd:correct_momentum=true"
 METHODS = [

@@ -23,6 +23,8 @@ from hvd_gossip.mixing.matrix import MatrixMixer
 from .test_cliques import mix_once
 from .test_neighbor import stacked
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 needs_blocks = pytest.mark.ranks(4, 8, reason="a lattice of two blocks needs four ranks")
 
 

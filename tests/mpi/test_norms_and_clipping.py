@@ -11,7 +11,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_no
 from hvd_gossip import torch as hvd
 from hvd_gossip.mean_gradients import buckets
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
 STEPS = range(4)
 PASSES = 3

@@ -12,8 +12,6 @@ from torch import nn
 
 from hvd_gossip import torch as hvd
 
-pytestmark = pytest.mark.sampled_by_file
-
 ALGORITHMS = [("dpsgd", "ring"), ("dpsgd", "complete"), ("dpsgd:order=awc", "exponential"), ("allreduce", "ring")]
 OPTIMIZERS = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.05),
@@ -322,7 +320,6 @@ def test_an_optimizer_that_needs_its_closure_is_refused_where_the_gradient_comes
         wrap(module, torch.optim.LBFGS(module.parameters()), "dpsgd:order=awc")
 
 
-@pytest.mark.two_ranks_suffice
 def test_a_compiled_module_trains(here):
     """torch.compile keeps working on parameters that have become views."""
     plain, ours = model(), model()
@@ -384,7 +381,6 @@ def test_models_that_differ_between_ranks_are_told(here):
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch looks at what a compiled function returns
-@pytest.mark.two_ranks_suffice
 def test_a_compiled_training_step_calls_the_optimizer_as_it_is(here):
     module = model()
     optimizer = wrap(module, OPTIMIZERS["sgd"](module.parameters()), "dpsgd", "complete")

@@ -19,8 +19,6 @@ from hvd_gossip.comm.asynchronous import exchange
 from hvd_gossip.comm.transport import binding
 from hvd_gossip.graphs import schedule
 
-pytestmark = pytest.mark.sampled_by_file
-
 
 @pytest.fixture(params=["shared", "messages"])
 def path(request, monkeypatch):

@@ -18,6 +18,8 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 from .test_optimizer import OPTIMIZERS, backward, model, parameters_equal
 
+pytestmark = pytest.mark.some_on_four_ranks
+
 ORDERS = ["dpsgd:order=awc", "dpsgd:order=atc"]
 GRAPHS = ["ring", "random_ring", "ada:k0=4,gamma=1", "one_peer_exponential", "node_peers:ranks_per_node=2"]
 

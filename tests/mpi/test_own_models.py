@@ -21,8 +21,6 @@ from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records import log
 from hvd_gossip.train.records.checkpoint import read_files
 
-pytestmark = pytest.mark.sampled_by_file
-
 TASK = """
 import collections, torch
 from torch import nn
@@ -165,7 +163,6 @@ def test_all_ranks_refuse_a_model_that_no_longer_fits(trainer):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.two_ranks_suffice
 @pytest.mark.parametrize("name", ["Reassigned+Teacher+norm+WarmUp", "two inputs"])
 def test_a_gpu_gives_the_model_of_a_cpu(here, folder, monkeypatch, name):
     def train(device):

@@ -14,8 +14,6 @@ from hvd_gossip.train import run
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.train.records import log
 
-pytestmark = pytest.mark.sampled_by_file
-
 PLAIN = "adamw,linear,all"
 RING = {"algorithm": "auto", "graph": "ring"}
 

@@ -21,8 +21,6 @@ from hvd_gossip.train.records.checkpoint import complete_checkpoints
 
 from .test_extending import batches, loss, new_model, sgd
 
-pytestmark = pytest.mark.sampled_by_file
-
 TASK = Path(__file__).parents[1] / "released/small_0c97a42/small.py"
 
 

@@ -11,7 +11,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, se
 
 from hvd_gossip import torch as hvd
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 
 SEVERAL = pytest.mark.ranks(2, 4, reason="one rank has one order")
 METHODS = {

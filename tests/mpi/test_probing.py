@@ -13,6 +13,8 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator, probe as simulated
 from hvd_gossip.sim.gradients import cross_entropy
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 class Quadratic(nn.Module):
     """`f_i(x) = (x - b_i)^T A_i (x - b_i)/2`, everything a function of the rank."""

@@ -137,6 +137,7 @@ def addresses(script):
 
 @pytest.mark.sampled(53)
 @pytest.mark.usefixtures("own_squares")
+@pytest.mark.also_one_rank
 def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     spec, seed, script = case
     method, draw = algorithm(spec), random.Random(seed)

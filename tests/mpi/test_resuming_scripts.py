@@ -11,7 +11,7 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_
 
 from hvd_gossip import torch as hvd
 
-pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.sampled_by_file]
+pytestmark = pytest.mark.usefixtures("initialized")
 
 
 def start(way):

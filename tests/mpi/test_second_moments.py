@@ -19,7 +19,7 @@ from hvd_gossip.mixing import packed_means
 from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.sampled_by_file
+pytestmark = pytest.mark.some_on_four_ranks
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from hvd_gossip import torch as hvd
 
 from .test_sharded import OPTIMIZERS, batches, network, values
 
-pytestmark = pytest.mark.usefixtures("initialized", "process_group")
+pytestmark = [pytest.mark.usefixtures("initialized", "process_group"), pytest.mark.some_on_four_ranks]
 
 
 def attempt(model, optimizer, skips):

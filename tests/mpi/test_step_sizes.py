@@ -12,7 +12,7 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.sampled_by_file
+pytestmark = pytest.mark.some_on_four_ranks
 
 LIMIT = 0.1
 ALLREDUCE = {"algorithm": "allreduce", "allreduce_backend": "mpi"}

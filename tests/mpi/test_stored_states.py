@@ -17,7 +17,6 @@ def test_every_algorithm_continues_as_it_did(here):
     torch.testing.assert_close(found, {case: stored[case][1] for case in program.CASES}, rtol=0, atol=1e-12)
 
 
-@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", ["own", "own, wrapped", "own wrapper"])
 def test_own_classes_train_as_in_the_simulator(here, case):

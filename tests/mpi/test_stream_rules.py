@@ -18,7 +18,7 @@ from hvd_gossip.comm.transport import staging, transfer_watch
 from hvd_gossip.mean_gradients.buckets import Buckets
 from hvd_gossip.utils import accelerator
 
-pytestmark = [pytest.mark.ranks(2, 4, reason="one rank sends nothing"), pytest.mark.two_ranks_suffice]
+pytestmark = pytest.mark.ranks(2, 4, reason="one rank sends nothing")
 
 BASELINE = {"algorithm": "allreduce", "allreduce_backend": "mpi"}
 TRACKING = {"algorithm": "gradient_tracking", "graph": "ring", "transport": "mpi"}

@@ -18,7 +18,7 @@ from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 
 from .test_optimizer import backward, model
 
-pytestmark = pytest.mark.sampled_by_file
+pytestmark = pytest.mark.some_on_four_ranks
 
 GRAPHS = ["base_k", "ring", "random_matching", "star"]
 

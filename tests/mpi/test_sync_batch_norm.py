@@ -119,7 +119,6 @@ def test_ranks_that_differ_are_told(here):
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch looks at what a compiled function returns
-@pytest.mark.two_ranks_suffice
 def test_a_compiled_model_gives_the_same(here):
     plain, compiled = (nn.Sequential(nn.Linear(3, 3), hvd.SyncBatchNorm(3)) for _ in "ab")
     compiled.load_state_dict(plain.state_dict())

@@ -53,7 +53,6 @@ def task(folder):
 """
 
 
-@pytest.mark.two_ranks_suffice
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["merged", "on one rank"])
 def test_metrics_are_those_of_the_whole_test_set(here, folder, monkeypatch, kind):

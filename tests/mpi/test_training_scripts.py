@@ -11,7 +11,7 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import allreduce
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 
 # What `averaged` and `merge` leave alone
 

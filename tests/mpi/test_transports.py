@@ -23,7 +23,7 @@ from hvd_gossip.utils import accelerator
 
 from .test_join_training import trained as joined
 
-pytestmark = pytest.mark.sampled_by_file
+pytestmark = pytest.mark.some_on_four_ranks
 
 GLOBAL = ("global", "pga", "local_sgd", "dasgd", "delay_by_one", "diloco", "adaptive_period")
 """Parts of the names of methods with means over all ranks, whose terms each library adds in an order of its own."""
@@ -292,6 +292,7 @@ def test_ranks_that_choose_differently_are_refused(here):
         trained(here, transport="gloo" if here.rank else "mpi")
 
 
+@pytest.mark.prefers_four_ranks
 @pytest.mark.prefers_four_ranks
 def test_a_random_graph_has_a_bounded_number_of_connections(here, monkeypatch):
     if here.size < 4:

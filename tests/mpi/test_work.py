@@ -13,8 +13,6 @@ from hvd_gossip.mixing.base import Average, DelegatingMixer, assign, mix_last
 from .test_optimizer import OPTIMIZERS, backward, model, parameters_equal
 from .test_overlap import pair, step
 
-pytestmark = pytest.mark.sampled_by_file
-
 
 @pytest.fixture
 def background(here):

@@ -9,8 +9,6 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 
-pytestmark = pytest.mark.sampled_by_file
-
 
 def test_ranks_are_those_of_the_communicator(here):
     assert (here.rank, here.size) == (MPI.COMM_WORLD.Get_rank(), MPI.COMM_WORLD.Get_size())
@@ -61,7 +59,6 @@ def test_values_that_differ_are_named(here):
         here.check_same("the seed", here.rank)
 
 
-@pytest.mark.two_ranks_suffice
 def test_worlds_can_be_made_and_freed_many_times():
     for _ in range(3000):
         World(MPI.COMM_SELF).free()

@@ -10,7 +10,7 @@ from small_regression import OPTIMIZERS, batch, build_model, loss
 
 from hvd_gossip import graphs, torch as hvd
 
-pytestmark = pytest.mark.usefixtures("initialized")
+pytestmark = [pytest.mark.usefixtures("initialized"), pytest.mark.some_on_four_ranks]
 WRITES = {
     "no_grad": lambda bias: bias.detach().fill_(8),
     "data": lambda bias: bias.data.fill_(8),

@@ -3,7 +3,7 @@
 from itertools import combinations, product
 
 import pytest
-from case_selection import by_sample, every, pairwise, share_of
+from case_selection import every, is_in_part, needed_ranks, pairwise
 
 
 def pairs_of(cases):
@@ -26,30 +26,36 @@ def test_samples_are_spread_and_differ_by_their_shift():
 
 
 class Case:
-    def __init__(self, mark, nodeid=""):
-        self.nodeid = nodeid
-        self.get_closest_marker = {mark.name: mark}.get
+    def __init__(self, number, *marks):
+        self.nodeid = f"a.py::test_one[{number}]"
+        self.get_closest_marker = {mark.name: mark for mark in marks}.get
 
 
 @pytest.mark.parametrize(
-    ("mark", "on_four"),
+    ("marks", "ranks"),
     [
-        (pytest.mark.slow, 2),
-        (pytest.mark.ranks(2, 4), 2),
-        (pytest.mark.ranks(4), 14),
-        (pytest.mark.prefers_four_ranks, 14),
-        (pytest.mark.ranks(1, 2), 0),
-        (pytest.mark.two_ranks_suffice, 0),
+        ([], {2}),
+        ([pytest.mark.ranks(2, 4)], {2}),
+        ([pytest.mark.ranks(4, 7)], {4}),
+        ([pytest.mark.ranks(1)], {1}),
+        ([pytest.mark.prefers_four_ranks], {4}),
+        ([pytest.mark.prefers_four_ranks, pytest.mark.ranks(1, 2)], {2}),
+        ([pytest.mark.also_one_rank], {1, 2}),
     ],
-    ids=range(6),
+    ids=range(7),
 )
-def test_a_split_runs_each_case_once_where_it_can_run(mark, on_four):
-    cases = [Case(mark) for _ in range(14)]
-    assert sorted(share_of(cases, 2) + share_of(cases, 4), key=cases.index) == cases
-    assert len(share_of(cases, 4)) == on_four
+def test_a_case_runs_on_the_ranks_that_it_needs(marks, ranks):
+    assert needed_ranks(Case(0, *marks)) == ranks
 
 
-@pytest.mark.parametrize(("mark", "sizes"), [(pytest.mark.slow, [2, 1, 1]), (pytest.mark.sampled_by_file, [3, 1])])
-def test_a_sample_is_drawn_from_each_test_or_from_a_marked_file(mark, sizes):
-    names = ["a.py::test_one[::1]", "a.py::test_one[2]", "a.py::test_two", "b.py::test_one"]
-    assert list(map(len, by_sample([Case(mark, name) for name in names]))) == sizes
+def test_a_seventh_of_the_marked_cases_run_on_four_ranks():
+    found = [needed_ranks(Case(number, pytest.mark.some_on_four_ranks)) for number in range(700)]
+    assert 70 < found.count({4}) < 130
+    assert found.count({2}) + found.count({4}) == 700
+
+
+def test_each_case_has_one_turn_and_the_turns_are_about_even():
+    cases = list(map(Case, range(1600)))
+    parts = [[case for case in cases if is_in_part(case, part, 16)] for part in range(16)]
+    assert sum(map(len, parts)) == len(set().union(*parts)) == len(cases)
+    assert all(70 < len(part) < 130 for part in parts)

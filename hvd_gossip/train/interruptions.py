@@ -20,7 +20,7 @@ from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.utils import child_signals
-from hvd_gossip.utils.signals import STOP_SIGNALS, StopSignal, VoteSchedule
+from hvd_gossip.utils.signals import STOP_SIGNALS, StopSignal, VoteSchedule, blocking
 
 __all__ = [
     "DIVERGED_STATUS",
@@ -72,11 +72,8 @@ def start_shielded_server() -> None:
     Launchers signal all processes of a rank, and the rank needs its workers until it has saved its state.
     """
     for start in (resource_tracker.ensure_running, forkserver.ensure_running):
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-        try:
+        with blocking(STOP_SIGNALS):
             start()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def shield_worker(worker: int) -> None:

@@ -17,6 +17,7 @@ __all__ = [
     "STOP_SIGNALS",
     "StopSignal",
     "VoteSchedule",
+    "blocking",
     "handle_pending",
     "handled_by_package",
     "handling",
@@ -151,6 +152,16 @@ class _Relay:
 
     def __hash__(self) -> int:
         return hash(signal.SIG_DFL)
+
+
+@contextmanager
+def blocking(numbers: Iterable[int]) -> Iterator[None]:
+    """Block signals in this thread, and so in the processes that it starts inside."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 @contextmanager

@@ -52,6 +52,7 @@ def test_the_handler_of_a_script_gets_its_signal_under_launch(python, tmp_path, 
     process.send_signal(number)
     job = finish(process)
     assert (job.status, job.out) == (status, f"saved on {number.name}\n"), job.text
+    assert "resource_tracker" not in job.err
 
 
 def test_ctrl_c_ends_an_elastic_job_at_its_next_commit(python, tmp_path):

@@ -15,13 +15,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
 from functools import partial, wraps
+from multiprocessing import util
 from multiprocessing.process import BaseProcess
 from typing import Any, NoReturn
 
 import psutil
 
 from hvd_gossip.utils.child_signals import ChildSignals
-from hvd_gossip.utils.signals import STOP_SIGNALS
+from hvd_gossip.utils.signals import STOP_SIGNALS, blocking
 
 __all__ = ["ParentRank", "hand_down", "is_importing_script", "numbers_of", "parent_rank", "refuse"]
 
@@ -71,6 +72,8 @@ def hand_down(world: Any) -> None:
     global _world
     if _world is None:
         BaseProcess.start = _with_inheritance(BaseProcess.start)  # type: ignore[method-assign,assignment]
+        # Before the first child, `multiprocessing` starts its resource tracker, which ignores only SIGINT and SIGTERM.
+        util.spawnv_passfds = _without_sigusr1(util.spawnv_passfds)
     _world = world
     # The script may start a fork server without starting a child.
     _publish()
@@ -98,16 +101,24 @@ def _with_inheritance(start: Callable[[BaseProcess], None]) -> Callable[[BasePro
         run = partial(_run_child, _publish(), ChildSignals(), own_run or process.run)
         # As the first attribute, it is unpickled before the arguments of the process.
         process.__dict__ = {"run": run, **attributes}
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-        try:
-            start(process)
-        finally:
-            del process.run
-            if own_run:
-                vars(process)["run"] = own_run
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        with blocking(STOP_SIGNALS):
+            try:
+                start(process)
+            finally:
+                del process.run
+                if own_run:
+                    vars(process)["run"] = own_run
 
     return start_child
+
+
+def _without_sigusr1(spawn: Callable[..., int]) -> Callable[..., int]:
+    @wraps(spawn)
+    def spawn_helper(*arguments: Any) -> int:
+        with blocking([signal.SIGUSR1]):
+            return spawn(*arguments)
+
+    return spawn_helper
 
 
 def _run_child(rank: ParentRank, signals: ChildSignals, run: Callable[[], None]) -> None:

@@ -373,11 +373,16 @@ class Stopwatch:
 
     def take_seconds(self, waits: bool = False) -> float:
         """Return the length of the intervals that the GPU has completed since the last call; with `waits`, of all."""
-        milliseconds = 0.0
+        seconds = 0.0
         while self._intervals and self.has_reached(self._intervals[0][1], waits):
-            start, end = self._intervals.popleft()
-            milliseconds += start.elapsed_time(end)
-        return milliseconds / 1000
+            seconds += self.seconds_between(*self._intervals.popleft())
+        return seconds
+
+    def seconds_between(self, start: Any, end: Any) -> float:
+        """Return the time between two events that the GPU has reached."""
+        # This call queries both events.
+        with using(self.device):
+            return start.elapsed_time(end) / 1000
 
     def has_reached(self, event: Any, waits: bool) -> bool:
         """Return whether the GPU has reached an event, perhaps after waiting for that."""

@@ -22,6 +22,7 @@ class Events(Protocol):
 
     def mark(self) -> Any: ...
     def has_reached(self, event: Any, waits: bool) -> bool: ...
+    def seconds_between(self, start: Any, end: Any) -> float: ...
     def is_in_backward(self) -> bool: ...
 
 
@@ -104,8 +105,8 @@ class Timer:
         """Add the intervals that the GPU has completed, or wait for all of them."""
         while self.events and self._pending and self.events.has_reached(self._pending[0][0], waits):
             event, is_blocked, reading = self._pending.popleft()
-            milliseconds = 0.0 if self._last_event is None else self._last_event.elapsed_time(event)
-            self._add(milliseconds / 1000, is_blocked, reading)
+            seconds = 0.0 if self._last_event is None else self.events.seconds_between(self._last_event, event)
+            self._add(seconds, is_blocked, reading)
             self._last_event = event
 
     def _add(self, seconds: float, is_blocked: bool, reading: Reading | None) -> None:

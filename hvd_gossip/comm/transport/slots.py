@@ -17,6 +17,9 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype
 
 __all__ = ["SlotExchange", "compressed_average"]
 
+ROW_ALIGNMENT = 16
+"""So many values of any dtype fill a multiple of 16 bytes. NCCL copies messages that begin elsewhere byte by byte."""
+
 
 class SlotExchange:
     """Carries such messages by a neighborhood all-to-all, or by one batch of torch.distributed.
@@ -36,17 +39,21 @@ class SlotExchange:
         """Send a vector to all destinations, or each row of a matrix to one. Return a row for each slot."""
         length = message.shape[-1]
         values = message.to(self._group.device if self._group else "cpu").contiguous()
-        result = values.new_zeros(topology.degree, length)
+        padding = -length % ROW_ALIGNMENT if self._group else 0
+        if padding and message.ndim > 1:
+            values = torch.nn.functional.pad(values, (0, padding))
+        stride = length + padding
+        result = values.new_zeros(topology.degree, stride)
         destinations = sending_order(row.destinations.tolist(), self._graphs.world.rank)
         slots = np.searchsorted(row.destinations, destinations) * (message.ndim > 1)
-        sent = Slices(values, (slots * length).tolist(), [length] * len(slots))
-        received = Slices(result, [slot * length for slot in range(len(row.sources))], [length] * len(row.sources))
+        sent = Slices(values, (slots * stride).tolist(), [length] * len(slots))
+        received = Slices(result, [slot * stride for slot in range(len(row.sources))], [length] * len(row.sources))
         if self._group:
             sources = row.sources.tolist()
             self._group.batch(messages(destinations, sent), messages(sources, received), topology.short_fingerprint)()
         else:
             self._backend.start(self._graphs[topology], sent, received, longest=length)()
-        return result.to(message.device)
+        return result[:, :length].to(message.device).contiguous()
 
 
 def compressed_average(

@@ -198,7 +198,7 @@ def test_gossip_learns_fashion_mnist_on_four_hosts_after_a_rank_is_killed(python
         finish(start(4, "--with-ft", "ulfm", *train, *options, **settings)).check()
     lines = records(tmp_path / "run")
     assert [failure["ranks"] for line in lines for failure in line.get("failures", [])] == [[2]]
-    assert len(lines[-1]["accuracy_replicas"]) == 3 and "group_size" in lines[-1]
+    assert len(lines[-1]["accuracy_replicas"]) == 3 and "delayed_part" in lines[-1]
     assert lines[-1]["accuracy"] > 0.65
 
 

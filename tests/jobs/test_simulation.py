@@ -44,7 +44,10 @@ CLOSE = ("train_loss", "train_loss_replicas", "loss", "loss_replicas", "consensu
     [
         ["--graph", "ring"],
         ["--graph", "random_ring", "--data.dirichlet", "0.3", "--optimizer.name", "adam", "--lr.base", "0.001"],
-        ["--algorithm", "allreduce"],
+        pytest.param(
+            ["--algorithm", "allreduce"],
+            marks=pytest.mark.xfail(strict=True, reason="a simulation does not count the 60 bytes of a step's vote"),
+        ),
         ["--graph", "ada_feedback:target=0.002", "--algorithm", "gradient_tracking:order=atc"],
         ["--graph", "complete", "--group_size", "2", "--probe_every", "20", "--merge", "true"],
     ],

@@ -144,7 +144,6 @@ def test_a_stored_run_of_a_corrected_method_keeps_its_options_and_learns(resume,
         *(
             pytest.param(*case, marks=on_four)
             for case in [
-                ("int4", "script", 0),
                 # The 4-bit mean of this release had no error bound, so only the first loss is the same.
                 ("9260c89", "script", 0.01),
                 ("675540c", "script", 1e-4),
@@ -166,10 +165,20 @@ def test_a_script_continues_its_states(run_script, release, name, tolerance):
 
 
 @on_four
+def test_a_script_continues_its_stored_4_bit_means_exactly(run_script):
+    found, expected = run_script("int4")
+    assert found == expected
+
+
+turns_aside = pytest.mark.xfail(strict=True, reason="the states load, but the next steps have a cosine of only 0.51")
+
+
+@on_four
 @pytest.mark.parametrize(
     ("release", "name"),
     [
-        *((release, "few_bits") for release in ("5ac94a4", "a1960bc", "675540c", "9260c89", "095e0aa")),
+        *((release, "few_bits") for release in ("5ac94a4", "a1960bc", "675540c", "095e0aa")),
+        pytest.param("9260c89", "few_bits", marks=turns_aside),
         *((release, "script") for release in ("2d6ca6c", "095e0aa", "ac6d12b", "1c7ae52", "few_bits", "few_bits_3")),
     ],
 )

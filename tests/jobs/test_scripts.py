@@ -194,7 +194,7 @@ def test_an_unknown_part_of_the_tests_is_refused():
     command = ["bash", ROOT / "mpi_scripts" / "test.sh", "lint", "units"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
-    assert "unknown part 'units': expected lint, docs, links, unit, jobs, mpi, mpich or quick" in done.stderr
+    assert "unknown part 'units': expected lint, docs, links, unit, jobs, mpi, mpich, quick," in done.stderr
 
 
 @pytest.mark.parametrize(

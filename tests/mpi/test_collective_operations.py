@@ -160,6 +160,8 @@ def test_a_name_that_is_under_way_is_refused(here):
 
 @pytest.mark.also_one_rank
 def test_process_sets(here):
+    # The fixture starts the ranks, but only this fills the global set.
+    hvd.init()
     even, odd = (
         (hvd.add_process_set(range(start, here.size, 2)) for start in (0, 1))
         if here.size > 1
